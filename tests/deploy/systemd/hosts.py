@@ -1,5 +1,6 @@
 """Test hosts that run systemd, each with its own root file system, on an isolated network."""
 
+import itertools
 import os
 import shutil
 import subprocess
@@ -9,6 +10,7 @@ from testbed import eventually
 
 LAB = Path(os.environ["LAB"])
 PATH = "/usr/sbin:/usr/bin"
+_host_numbers = itertools.count(1)
 
 
 def run(commands: str) -> None:
@@ -24,7 +26,7 @@ def make_network() -> None:
 class Host:
     def __init__(self, address: str) -> None:
         self.address = address
-        self.name = "host" + address.split(".")[-1]
+        self.name = f"host{next(_host_numbers)}"
         self.root = LAB / self.name / "root"
         self.pid = ""
         self.boots = 0
@@ -45,6 +47,9 @@ class Host:
     def set_up_operator(self) -> None:
         shutil.copy(os.environ["OARLOCK_BIN"], self.root / "usr/bin/oarlock")
         shutil.copytree("cluster", self.root / "root/cluster")
+        self.allow_ssh_to_others()
+
+    def allow_ssh_to_others(self) -> None:
         shutil.copy(LAB / "key", self.root / "root/.ssh/id_ed25519")
         (self.root / "root/.ssh/config").write_text("StrictHostKeyChecking accept-new\n")
 
@@ -71,6 +76,11 @@ class Host:
         self.process.wait()
         events = Path(os.environ["GROUP"], f"{self.name}-{self.boots}", "cgroup.events")
         eventually(f"{self.name} is off", lambda: "populated 0" in events.read_text())
+
+    def remove(self) -> None:
+        """Powers the host off, and frees its address."""
+        self.power_off()
+        run(f"ip -n switch link delete {self.name}")
 
     def attempt(self, commands: str) -> subprocess.CompletedProcess:
         enter = ["nsenter", "--target", self.pid, "--all", "--root", "--wd"]

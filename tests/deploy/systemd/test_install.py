@@ -1,49 +1,93 @@
-"""Runs the installation, the rolling restart and the restore of docs/operations verbatim."""
+"""Runs the installation, the rolling restart and the backup procedures of docs/operations verbatim."""
 
 import json
 import os
 import re
-import subprocess
 import threading
 import unittest
-from pathlib import Path
 
 from hosts import Host, make_network
-from testbed import eventually
+from testbed import eventually, markdown
 
 OPERATOR = "10.0.0.254"
 NODES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 MONITOR = "10.0.0.9"
+#: The words with which the manual says where a block runs.
+PLACES = {"your own machine": [OPERATOR], "On each node, as root": NODES, "On 10.0.0.9, as root": [MONITOR]}
 READY = "oarlock ready --config /etc/oarlock/oarlock.toml"
 QUICK = bool(os.environ["QUICK"])
 
 
-def blocks(page: str, heading: str) -> list[list[str]]:
-    """Returns the addresses of the hosts and the commands of each block in a section."""
-    command = ["tests/it/docs/install/blocks", page, heading]
-    text = subprocess.check_output(command, text=True)
-    return [block.split("\n", 1) for block in text.split("\f")[:-1]]
+def setUpModule() -> None:
+    make_network()
 
 
-class Install(unittest.TestCase):
-    def setUp(self) -> None:
-        make_network()
-        self.hosts = {address: Host(address) for address in [OPERATOR, *NODES, MONITOR]}
+class Case(unittest.TestCase):
+    def create_hosts(self, *addresses: str) -> None:
+        self.hosts = {address: Host(address) for address in [OPERATOR, *addresses]}
         self.hosts[OPERATOR].set_up_operator()
-        self.hosts[MONITOR].download("prometheus cron")
-        for host in self.hosts.values():
-            host.boot()
-            self.addCleanup(host.power_off)
         # The `export` and `umask` lines that later commands in the operator's shell depend on.
         self.settings = ""
 
+    def boot_hosts(self) -> None:
+        for host in self.hosts.values():
+            host.boot()
+            self.addCleanup(host.remove)
+
     def as_operator(self, commands: str) -> str:
         return self.hosts[OPERATOR](self.settings + commands)
+
+    def follow(self, page: str, heading: str) -> str:
+        """Runs each block of a section on the hosts that its text names. Returns all output."""
+        output = ""
+        blocks = markdown.blocks(f"docs/operations/{page}", heading, "sh")
+        self.assertTrue(blocks, f"{page} has no commands under {heading}")
+        for block in blocks:
+            places = re.findall("|".join(PLACES), block.introduction)
+            self.assertTrue(places, f"{page} does not say where this runs:\n{block.code}")
+            for address in PLACES[places[-1]]:
+                if address == OPERATOR:
+                    output += self.as_operator(block.code)
+                    self.settings += "".join(re.findall(r"^(?:export|umask) .*\n", block.code, re.MULTILINE))
+                else:
+                    output += self.hosts[address](block.code)
+        return output
+
+    def assert_fails(self, address: str, commands: str, reason: str) -> None:
+        done = self.hosts[address].attempt(commands)
+        self.assertNotEqual(done.returncode, 0, f"{commands} has succeeded")
+        self.assertIn(reason, done.stdout)
+
+    def wait_until_ready(self, addresses: list[str]) -> None:
+        eventually("the nodes are ready", lambda: all(self.hosts[address].succeeds(READY) for address in addresses))
+
+
+class SingleNode(Case):
+    def test_single_node_grants_locks(self) -> None:
+        self.create_hosts(NODES[0])
+        self.boot_hosts()
+        create_certificate, create_token = markdown.code("docs/operations/install.md", "Set up a single node")
+        [start_node] = markdown.code("docs/operations/install.md", "2. Start the nodes")
+
+        self.as_operator(create_certificate)
+        self.hosts[NODES[0]](start_node)
+        self.wait_until_ready(NODES[:1])
+        self.as_operator(f"{create_token}cd /; oarlock run first -- true")
+
+
+class ThreeNodes(Case):
+    def setUp(self) -> None:
+        self.create_hosts(*NODES, MONITOR)
+        self.hosts[OPERATOR].download("rsync")
+        self.hosts[MONITOR].download("prometheus cron rsync")
+        self.hosts[MONITOR].allow_ssh_to_others()
+        self.boot_hosts()
 
     def test_installed_cluster_is_monitored_and_survives_restarts(self) -> None:
         self.install()
         self.hosts[MONITOR]("run-parts --test /etc/cron.daily | grep oarlock-backup")
         self.hosts[MONITOR]("oarlock restore --inspect /var/backups/oarlock/*.backup")
+        self.check_access_tokens()
         self.check_monitoring()
         self.reload()
         self.restart_under_jobs()
@@ -51,20 +95,21 @@ class Install(unittest.TestCase):
             print("--quick leaves out the power loss", flush=True)
         else:
             self.lose_power()
+        self.back_up()
         self.restore()
+        self.send_backups_off_site()
 
     def install(self) -> None:
-        output = ""
-        for addresses, commands in blocks("install.md", "Set up the cluster"):
-            if addresses == OPERATOR:
-                output += self.as_operator(commands)
-                self.settings += "".join(re.findall(r"^(?:export|umask) .*\n", commands, re.MULTILINE))
-            else:
-                output += "".join(self.hosts[it](commands) for it in addresses.split())
+        output = self.follow("install.md", "Set up the cluster")
         print(output)
         self.assertIn("This runs under a lock.", output)
         unit = self.hosts[NODES[0]]("systemctl show --value --property FragmentPath oarlock")
         self.assertTrue(unit.endswith("/lib/systemd/system/oarlock.service\n"), unit)
+
+    def check_access_tokens(self) -> None:
+        acquire = f"{self.settings}oarlock --token-file ci.txt acquire prod --owner ci --ttl 10m"
+        self.assert_fails(OPERATOR, acquire, "permission")
+        self.assert_fails(NODES[1], "oarlock tokens init --config /etc/oarlock/oarlock.toml", "administrator")
 
     def prometheus(self, path: str) -> dict:
         found = self.hosts[MONITOR].attempt(f"curl --silent --fail localhost:9090/api/v1/{path}")
@@ -97,7 +142,7 @@ class Install(unittest.TestCase):
         self.assertEqual(node(process), before)
 
     def restart_under_jobs(self) -> None:
-        loop = Path("docs/operations/upgrade.md").read_text().split("```sh\n")[1].split("```")[0]
+        loop = markdown.code("docs/operations/upgrade.md")[0]
         self.assertIn("systemctl restart oarlock", loop)
         process = "systemctl show --value --property MainPID oarlock"
         before = self.hosts[NODES[0]](process)
@@ -145,14 +190,51 @@ class Install(unittest.TestCase):
             node.boot()
             node("systemctl is-enabled oarlock; systemctl start multi-user.target")
             node("systemctl is-active oarlock")
-        eventually("all nodes are ready", lambda: all(node.succeeds(READY) for node in nodes))
+        self.wait_until_ready(NODES)
         held = json.loads(self.as_operator("oarlock inspect deploy/kept --output json"))
         self.assertEqual(held["holders"][0]["token"], token)
+
+    def back_up(self) -> None:
+        """Takes a manual and a nightly backup with the lock `survivor`, and tests the nightly one."""
+        self.as_operator("oarlock lock survivor --until-unlocked --as anna")
+        self.follow("backup.md", "Take a backup")
+        self.as_operator("oarlock restore locks.backup --inspect")
+        self.hosts[MONITOR]("/etc/cron.daily/oarlock-backup")
+
+        drill = self.follow("backup.md", "Test a backup")
+        self.assertIn("survivor", drill)
+        self.assertIn("The drill has passed.", drill)
 
     def restore(self) -> None:
         """Restores the nightly backup, which is older than the lock `deploy/later`."""
         self.as_operator("oarlock acquire deploy/later --owner test --ttl 1h")
-        steps = blocks("backup.md", "Restore a backup")
-        self.as_operator("".join(commands for _, commands in steps))
-        eventually("all nodes are ready", lambda: all(self.hosts[address].succeeds(READY) for address in NODES))
+        # The steps share a shell variable.
+        self.as_operator("".join(markdown.code("docs/operations/backup.md", "Restore a backup")))
+        self.wait_until_ready(NODES)
+        self.assertIn("survivor", self.as_operator("oarlock list"))
         self.as_operator("oarlock --token-file ci.txt run deploy/later -- true")
+
+    def send_backups_off_site(self) -> None:
+        """The job sends a backup to the operator's host. Each failure is reported, and harms no copy."""
+        monitor, server = self.hosts[MONITOR], self.hosts[OPERATOR]
+        server("""apt-get install --yes --no-install-recommends rsync; useradd --create-home vault
+            install -D -m 0644 .ssh/authorized_keys ~vault/.ssh/authorized_keys""")
+        monitor(f"echo {OPERATOR} offsite.example.com >> /etc/hosts")
+        self.follow("backup.md", "Send backups off the site")
+        server("oarlock restore --inspect ~vault/oarlock/*")
+        checksums = "sha256sum ~vault/oarlock/*"
+        sent = server(checksums)
+
+        def job_after(commands: str) -> str:
+            return f"cd /var/backups/oarlock\n{commands}\n/etc/cron.daily/oarlock-offsite"
+
+        # The new backup is from the restored cluster, so it differs from the copy whose name it gets.
+        monitor(job_after("name=$(ls | tail -n 1); rm ./*; /etc/cron.daily/oarlock-backup; mv ./* new; mv new $name"))
+
+        server("systemctl stop ssh")
+        self.assert_fails(MONITOR, job_after(""), "was not sent")
+        server("systemctl start ssh")
+        self.assert_fails(MONITOR, job_after("truncate --size 10 ./*"), "is corrupt")
+        self.assert_fails(MONITOR, job_after("touch --date yesterday ./*"), "there is no backup")
+        self.assert_fails(MONITOR, job_after("rm ./*"), "there is no backup")
+        self.assertEqual(server(checksums), sent, "the job has changed an off-site copy")

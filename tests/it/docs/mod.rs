@@ -3,7 +3,6 @@
 mod api_docs;
 mod examples;
 mod holder_recipes;
-mod install;
 mod limits;
 mod migration_recipe;
 mod normalize;

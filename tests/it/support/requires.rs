@@ -81,8 +81,6 @@ pub(crate) const REDIS_CLI: Prerequisite =
     Prerequisite { name: "redis-cli", probe: &["redis-cli", "--version"] };
 pub(crate) const ROOT: Prerequisite =
     Prerequisite { name: "root", probe: &["sh", "-c", "[ $(id -u) -eq 0 ]"] };
-pub(crate) const RSYNC: Prerequisite =
-    Prerequisite { name: "rsync", probe: &["rsync", "--version"] };
 pub(crate) const SQLITE3: Prerequisite =
     Prerequisite { name: "the program sqlite3", probe: &["sqlite3", "--version"] };
 pub(crate) const SHELLS: Prerequisite = Prerequisite {
