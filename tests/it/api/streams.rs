@@ -1,12 +1,12 @@
 //! Tests of long-lived HTTP connections: watches, waits that stream their queue position, holds
 //! that are tied to a connection, and half-closed connections.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
-use crate::support::http::{send_and_half_close, send_request};
+use crate::support::http::{send_and_half_close, send_request, send_with_headers};
 
 /// A response with server-sent events. Dropping it closes the connection, as the kernel does for a
 /// killed client.
@@ -14,14 +14,10 @@ struct EventStream(BufReader<TcpStream>);
 
 impl EventStream {
     fn open(address: &str, method: &str, path: &str, body: &str) -> Self {
-        let mut stream = TcpStream::connect(address).expect("the connection opens");
-        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the timeout is set");
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nhost: {address}\r\naccept: text/event-stream\r\n\
-             content-length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(request.as_bytes()).expect("send the request");
+        let accept = "accept: text/event-stream\r\n";
+        let stream = send_with_headers(address, method, path, accept, body);
+        let stream = stream.expect("the node accepts the request");
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the timeout is valid");
         Self(BufReader::new(stream))
     }
 

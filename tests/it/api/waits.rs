@@ -1,8 +1,7 @@
 //! Tests of waiting clients: many tasks that share one client, requests while a node is paused, and
 //! `oarlock acquire` when it is interrupted by a signal.
 
-use std::io::Write as _;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::process::{Child, Output, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::support::cluster::{
     Cluster, STABLE_LEADER, WAIT_TIMEOUT, eventually, with_growing_time,
 };
-use crate::support::http::{get_text, send_request};
+use crate::support::http::{get_text, send_request, send_with_headers};
 use crate::support::signals::with_default_signals;
 
 fn acquire(endpoints: &[String], arguments: &[&str]) -> Child {
@@ -135,12 +134,9 @@ fn waiter_that_closes_its_connection_leaves_queue_before_its_grace_ends() {
 
     // With this grace period, the waiters would outlive the test.
     let body = r#"{"owner":"two","ttl_ms":600000,"wait_ms":600000,"grace_ms":300000}"#;
-    let request =
-        format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     let connections = [1, 2, 3].map(|node_id| {
-        let mut connection = TcpStream::connect(cluster.api(node_id)).expect("a connection");
-        connection.write_all(request.as_bytes()).expect("the write succeeds");
-        connection
+        let connection = send_with_headers(cluster.api(node_id), "POST", path, "", body);
+        connection.expect("the node accepts the request")
     });
     eventually("a request waits at each node", || (length() == 3).then_some(()));
 

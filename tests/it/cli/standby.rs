@@ -1,12 +1,11 @@
 //! Tests active/standby instances with their health probes, and acquiring two locks of a pool.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Child;
 
 use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
 use crate::cli::run::signal;
-use crate::support::cluster::{eventually, free_address};
+use crate::support::cluster::{WAIT_TIMEOUT, eventually, free_address};
+use crate::support::http::send_request;
 use crate::support::yaml;
 
 /// An `oarlock` process with `--probe`, which is killed on drop.
@@ -46,11 +45,7 @@ impl Instance {
     }
 
     fn status(&self, path: &str) -> Option<u16> {
-        let mut stream = TcpStream::connect(&self.address).ok()?;
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").ok()?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).ok()?;
-        response.split(' ').nth(1)?.parse().ok()
+        Some(send_request(&self.address, "GET", path, "", WAIT_TIMEOUT).ok()?.status)
     }
 
     fn becomes(&self, ready: u16, leader: u16) {

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::send_request;
+use crate::support::markdown::shell_blocks;
 use crate::support::requires::{MOUNTS, ROOT, require};
 use crate::support::stop_guard::StopGuard;
 
@@ -100,17 +101,6 @@ fn lose_quorum(cluster: &mut Cluster) -> (u64, Outcomes) {
     (survivor.expect("a node survives"), outcomes.into_inner().expect("no thread panicked"))
 }
 
-/// Returns the `sh` blocks of the section "Recover from a lost quorum" in
-/// docs/operations/backup.md.
-fn steps() -> Vec<String> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations/backup.md");
-    let page = fs::read_to_string(page).expect("the page");
-    let section = page.split("\n## ").find(|part| part.starts_with("Recover from a lost quorum\n"));
-    let blocks = section.expect("the section exists").split("```sh\n").skip(1);
-    let blocks = blocks.map(|part| part.split("```").next().unwrap_or_default().trim().lines());
-    blocks.map(|lines| lines.map(str::trim).collect::<Vec<_>>().join("\n")).collect()
-}
-
 /// Runs commands from the manual with the paths of node `id`. `systemctl` does nothing, because the
 /// test stops and starts the node itself.
 fn run(cluster: &Cluster, id: u64, commands: &str) -> String {
@@ -147,9 +137,9 @@ fn remove_other_members(cluster: &Cluster, id: u64) {
 fn documented_recovery_keeps_acknowledged_locks_and_token_order() {
     let mut cluster = Cluster::with(SETTINGS);
     let (survivor, outcomes) = lose_quorum(&mut cluster);
-    let steps = steps();
+    let steps = shell_blocks("docs/operations/backup.md", "Recover from a lost quorum");
     assert!(steps.len() == 2 && steps[0].starts_with("systemctl stop oarlock\n"), "{steps:?}");
-    assert!(steps[1].ends_with("&&\nsystemctl start oarlock"), "{steps:?}");
+    assert!(steps[1].ends_with("&&\n  systemctl start oarlock\n"), "{steps:?}");
 
     cluster.signal(survivor, "-TERM");
     cluster.wait_exit(survivor);

@@ -12,8 +12,8 @@ use oarlock_jepsen::machine::{Machine, StartOptions};
 
 use crate::cli::named_holders::{assert_contains, output_expecting};
 use crate::support::cluster::{SMALL_FILES, eventually, free_ports};
+use crate::support::markdown::shell_blocks;
 
-const PAGE: &str = include_str!("../../../docs/operations/membership.md");
 const BINARY: &str = env!("CARGO_BIN_EXE_oarlock");
 
 const FUNCTIONS: &str = r#"
@@ -133,20 +133,10 @@ impl Hosts {
     }
 }
 
-/// Returns the code blocks of the section, without their indentation.
-fn documented_blocks() -> Vec<String> {
-    let section = PAGE.split("\n## ").find(|section| section.starts_with("Replace a lost node"));
-    let fenced = section.expect("the section").split("```").skip(1).step_by(2);
-    let without_language =
-        fenced.map(|block| block.split_once('\n').expect("the block has a line").1);
-    let unindent = |line: &str| line.strip_prefix("   ").unwrap_or(line).to_owned();
-    without_language.map(|code| code.split_inclusive('\n').map(unindent).collect()).collect()
-}
-
 #[test]
 #[ignore = "slow: waits for two bootstraps and a join"]
 fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
-    let blocks = documented_blocks();
+    let blocks = shell_blocks("docs/operations/membership.md", "Replace a lost node");
     let [move_data, prepare, join, replace] = blocks.as_slice() else {
         panic!("the page has other steps than this test: {blocks:?}");
     };

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
@@ -11,21 +10,11 @@ use serde_json::Value;
 use crate::cli::named_holders::{Shell, assert_contains, output_expecting};
 use crate::cli::run::is_held;
 use crate::support::cluster::{Cluster, eventually};
+use crate::support::markdown::{read, shell_blocks};
 use crate::support::requires::{TERRAFORM, require};
 use crate::support::yaml;
 
-fn recipe(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/recipes").join(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
-}
-
-/// Returns the `sh` blocks in one section of the reference for named holders.
-fn blocks(heading: &str) -> Vec<String> {
-    let page = recipe("../reference/named-holders.md");
-    let section = page.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
-    let blocks = section.split("```sh\n").skip(1);
-    blocks.map(|block| block.split("```").next().expect("the code block ends").to_owned()).collect()
-}
+const REFERENCE: &str = "docs/reference/named-holders.md";
 
 fn write(shell: &Shell, name: &str, text: &str) {
     let path = shell.cluster.dir.path().join(name);
@@ -73,7 +62,7 @@ fn pull_request_holds_environment_and_title_is_not_executed() {
 fn user_is_same_holder_in_every_terminal() {
     let shell = Shell::new();
     for (line, is_locked) in
-        blocks("Reserve an environment for yourself")[0].lines().zip([true, false])
+        shell_blocks(REFERENCE, "Reserve an environment for yourself")[0].lines().zip([true, false])
     {
         shell.run_expecting(0, line);
         assert_eq!(is_held(&shell.cluster, "stage/web"), is_locked, "{line}");
@@ -98,7 +87,7 @@ fn killed_terraform_run_releases_state_lock() {
     require(&[TERRAFORM]);
     let shell = Shell::new();
     write(&shell, "main.tf", SELF_KILLING_CONFIG);
-    let block = blocks("Release a Terraform state lock")
+    let block = shell_blocks(REFERENCE, "Release a Terraform state lock with its run")
         .concat()
         .replace("prod/network", "holders/network");
     let run = |code, id: &str| {
@@ -117,7 +106,8 @@ fn killed_terraform_run_releases_state_lock() {
 #[test]
 fn freeze_apply_makes_cluster_match_file() {
     let shell = Shell::new();
-    let file = recipe("jobs/freezes.toml").replace("prod/", "applied/").replace("2027", "2127");
+    let file =
+        read("docs/recipes/jobs/freezes.toml").replace("prod/", "applied/").replace("2027", "2127");
     let apply = |code, text: &str, flag: &str| {
         write(&shell, "freezes.toml", text);
         shell.run_expecting(code, &format!("oarlock freeze --apply freezes.toml {flag}"))
@@ -166,9 +156,8 @@ fn freeze_apply_ignores_same_name_of_other_identity() {
         output.status.success().then(parse)
     };
     let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
-    let team = by(&admin, "tokens create team --right acquire --right inspect")
-        .expect("the token is created");
-    fs::write(&path, recipe("jobs/freezes.toml").replace("2027", "2127"))
+    let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");
+    fs::write(&path, read("docs/recipes/jobs/freezes.toml").replace("2027", "2127"))
         .expect("the file is written");
     eventually("the file is applied", || by(&team, "freeze --apply freezes.toml"));
     fs::write(&path, "as = 'shop'").expect("the file is written");

@@ -1,20 +1,17 @@
-//! Runs the reference's recipe for database migrations, and its repair. `tests/clients/examples` runs the
-//! recipe against a real database; here, a script with a chosen result takes the place of `psql`.
+//! Runs the reference's recipe for database migrations, and its repair. `tests/clients/examples`
+//! runs the recipe against a real database; here, a script with a chosen result replaces `psql`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use crate::cli::named_holders::{Shell, assert_contains};
 use crate::cli::run::is_held;
-
-const PAGE: &str = include_str!("../../../docs/reference/run.md");
+use crate::support::markdown::shell_blocks;
 
 #[test]
 fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
-    let section = PAGE.split("\n## ").find(|section| section.starts_with("Database migrations"));
-    let blocks = section.expect("the page has the section").split("```sh\n").skip(1);
-    let blocks: Vec<&str> = blocks.filter_map(|block| block.split("```").next()).collect();
-    let [migrate, repair] = blocks[..] else { panic!("expected two examples: {blocks:?}") };
+    let blocks = shell_blocks("docs/reference/run.md", "Database migrations");
+    let [migrate, repair] = &blocks[..] else { panic!("expected two examples: {blocks:?}") };
 
     let shell = Shell::new();
     let set_psql = |script: &str| {

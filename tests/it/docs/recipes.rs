@@ -1,24 +1,21 @@
 //! Checks the form of the recipes. The trials in `tests/clients/examples` run their commands.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
+use crate::support::markdown::{code_blocks, read};
 use crate::support::requires::{SYSTEMD, require};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_oarlock");
 
 fn text(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/recipes/jobs").join(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
+    read(&format!("docs/recipes/jobs/{name}"))
 }
 
 /// Returns the systemd unit that a guide shows.
 fn unit_of_guide(guide: &str) -> String {
-    let page = text(&format!("../../guides/{guide}.md"));
-    let (_, rest) = page.split_once("```ini\n").expect("the start of the unit");
-    let (unit, _) = rest.split_once("```").expect("the end of the unit");
-    unit.to_owned()
+    let units = code_blocks(&read(&format!("docs/guides/{guide}.md")), "ini");
+    units.into_iter().next().expect("the guide shows a unit")
 }
 
 /// The guides show some recipes in full, without their comments.
@@ -31,7 +28,7 @@ fn guides_show_the_tested_recipes() {
     for (guide, recipe) in
         [("cron", "crontab"), ("run", "github-actions.yml"), ("pipeline", "pipeline-github.yml")]
     {
-        let page = text(&format!("../../guides/{guide}.md"));
+        let page = read(&format!("docs/guides/{guide}.md"));
         assert!(code(&page).contains(&code(&text(recipe))), "{guide}.md does not show {recipe}");
     }
 }

@@ -2,7 +2,6 @@
 //! with synthetic series for what takes too long.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -10,13 +9,10 @@ use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually, free_address};
 use crate::support::http::get_text;
+use crate::support::markdown::{code_blocks, read};
 use crate::support::requires::{PROMTOOL, require};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn read(path: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path)
-}
 
 struct Prometheus {
     process: Child,
@@ -26,9 +22,8 @@ struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus with the files of the cron guide, without TLS and with short intervals.
     fn start(cluster: &Cluster) -> Self {
-        let guide = read("docs/guides/cron.md");
-        let mut blocks =
-            guide.split("```yaml\n").skip(1).filter_map(|block| block.split("```").next());
+        let blocks = code_blocks(&read("docs/guides/cron.md"), "yaml");
+        let mut blocks = blocks.iter();
         let config = blocks.next().expect("the guide has a scrape job");
         let config = config
             .replace("node1:7400, node2:7400, node3:7400", &cluster.endpoints().join(", "))

@@ -2,8 +2,7 @@
 
 mod collector;
 
-use std::io::Write as _;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,7 +11,7 @@ use serde_json::Value;
 
 use self::collector::{Collector, Span};
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_address};
-use crate::support::http::read_response;
+use crate::support::http::{read_response, send_with_headers};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";
@@ -66,14 +65,10 @@ fn stop(mut cluster: Cluster) {
 }
 
 fn send_request(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
-    let mut stream = TcpStream::connect(node).expect("the connection opens");
-    let length = body.len();
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nhost: {node}\r\ncontent-length: {length}\r\n\
-         {headers}connection: close\r\n\r\n"
-    );
-    stream.write_all((head + body).as_bytes()).expect("the write succeeds");
-    let response = read_response(stream, WAIT_TIMEOUT).expect("the request is answered");
+    let headers = format!("{headers}connection: close\r\n");
+    let stream = send_with_headers(node, method, path, &headers, body);
+    let stream = stream.expect("the node accepts the request");
+    let response = read_response(stream, WAIT_TIMEOUT).expect("a response");
     (response.status, response.body)
 }
 

@@ -31,12 +31,22 @@ pub(crate) fn send_only(
     path: &str,
     body: &str,
 ) -> std::io::Result<TcpStream> {
+    send_with_headers(address, method, path, "connection: close\r\n", body)
+}
+
+/// Like [`send_only`], but the connection stays open unless `headers` closes it. Each line of
+/// `headers` ends with `\r\n`.
+pub(crate) fn send_with_headers(
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(address)?;
     let length = body.len();
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nhost: {address}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n"
-    );
-    stream.write_all((head + body).as_bytes())?;
+    let head = format!("{method} {path} HTTP/1.1\r\nhost: {address}\r\ncontent-length: {length}");
+    stream.write_all(format!("{head}\r\n{headers}\r\n{body}").as_bytes())?;
     Ok(stream)
 }
 
@@ -97,7 +107,7 @@ pub(crate) fn read_some(stream: &mut TcpStream, buffer: &mut [u8]) -> std::io::R
 }
 
 /// Reads until the connection ends.
-fn read_to_end(mut stream: TcpStream, deadline: Duration) -> std::io::Result<String> {
+pub(crate) fn read_to_end(mut stream: TcpStream, deadline: Duration) -> std::io::Result<String> {
     let until = Instant::now() + deadline;
     let mut bytes = Vec::new();
     let mut part = [0; 16 * 1024];

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod host_network;
 pub(crate) mod http;
+pub(crate) mod markdown;
 pub(crate) mod prometheus;
 pub(crate) mod requires;
 pub(crate) mod shared_cluster;

@@ -6,8 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -15,6 +13,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
+use crate::support::http::{read_to_end, send_with_headers};
 
 /// A node that does not respond within this time is treated as down.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,18 +45,13 @@ fn rules() -> String {
 
 /// Fetches `path` as Prometheus would. Returns `None` if Prometheus would mark the target as down.
 fn target(address: &str, path: &str, token: Option<&str>) -> Option<String> {
-    let mut stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(SCRAPE_TIMEOUT)).ok()?;
     let authorization =
         token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
     let accept =
         "accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5";
-    let head = format!(
-        "GET {path} HTTP/1.1\r\nhost: {address}\r\n{accept}\r\n{authorization}connection: close\r\n\r\n"
-    );
-    stream.write_all(head.as_bytes()).ok()?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).ok()?;
+    let headers = format!("{accept}\r\n{authorization}connection: close\r\n");
+    let stream = send_with_headers(address, "GET", path, &headers, "").ok()?;
+    let response = read_to_end(stream, SCRAPE_TIMEOUT).ok()?;
     let (head, page) = response.split_once("\r\n\r\n")?;
     (head.starts_with("HTTP/1.1 200 ") && page.ends_with("# EOF\n")).then(|| page.to_owned())
 }
