@@ -68,20 +68,15 @@ impl Machine {
     /// Returns the build that was granted the lock most recently, whatever its pipeline. For display
     /// only.
     pub fn newest_build(&self, name: &LockName) -> Option<u64> {
-        let stored = self.locks().get(name)?.stored_builds().map(|(_, latest)| latest);
-        Some(stored.max_by_key(|latest| latest.retained_until)?.build)
+        let lock = self.locks().get(name)?;
+        let pipeline = lock.extras().build_index.last_granted_pipeline();
+        Some(lock.newest_build(pipeline)?.build)
     }
 
     /// Returns the highest waiting build that is newer than the last grant of its pipeline. For
     /// display only.
     pub fn waiting_build(&self, name: &LockName) -> Option<u64> {
-        let pipelines = self.locks().get(name)?.extras().builds.values();
-        let newer = pipelines.filter_map(|builds| {
-            let &(waiting, _) = builds.waiting.last()?;
-            let granted = builds.newest.map_or(0, |latest| latest.build);
-            (waiting > granted).then_some(waiting)
-        });
-        newer.max()
+        self.locks().get(name)?.extras().build_index.highest_waiting_build()
     }
 
     /// Returns the highest build of a pipeline that was granted the lock or is waiting for it,

@@ -13,6 +13,7 @@ use core::ops::RangeBounds;
 use serde::{Deserialize, Serialize};
 
 use crate::collections::slab::{NO_SLOT, Slab, SlotId};
+use crate::state::build_index::BuildIndex;
 use crate::state::holder_set::HolderSet;
 use crate::state::queue::Queue;
 use crate::types::command::Mode;
@@ -96,6 +97,7 @@ pub(crate) struct LockExtras {
     /// The build numbers of each pipeline that has any. Boxed, because most locks have one entry,
     /// and the map allocates space for eleven.
     pub(crate) builds: BTreeMap<Option<Pipeline>, Box<LockBuilds>>,
+    pub(crate) build_index: BuildIndex,
     /// The tickets of the waiters that can bypass a freeze.
     pub(crate) bypassing: BTreeSet<u64>,
 }
@@ -111,6 +113,7 @@ static NO_EXTRAS: LockExtras = LockExtras {
     value: None,
     deferred_at: None,
     builds: BTreeMap::new(),
+    build_index: BuildIndex::EMPTY,
     bypassing: BTreeSet::new(),
 };
 
@@ -166,7 +169,10 @@ impl Lock {
         let pipeline = pipeline.cloned();
         self.update_extras(|extras| {
             let builds = extras.builds.entry(pipeline.clone()).or_default();
+            extras.build_index.remove(pipeline.as_ref(), builds);
             let result = change(builds);
+            extras.build_index.insert(pipeline.as_ref(), builds);
+
             if **builds == LockBuilds::default() {
                 extras.builds.remove(&pipeline);
             }

@@ -28,6 +28,7 @@
 //! its row in [`dirty_rows`]. A missing mark does not affect the running node, but loses the change
 //! after a restart.
 
+pub(crate) mod build_index;
 pub(crate) mod build_owners;
 pub(crate) mod chunked_log;
 pub(crate) mod deadline_heap;
