@@ -37,6 +37,7 @@ pub struct SingleNode {
     /// The feature level at which entries are written.
     level: AtomicU16,
     machine: Mutex<Machine>,
+    visit_count: AtomicU64,
     member_ids: Mutex<Vec<NodeId>>,
     callbacks: OnceLock<Weak<dyn ReplicationCallbacks>>,
     leadership: watch::Sender<Leadership>,
@@ -73,6 +74,7 @@ impl SingleNode {
             started_wall_ms: AtomicU64::new(START_WALL_MS),
             level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
+            visit_count: AtomicU64::new(0),
             member_ids: Mutex::new(vec![NODE_ID]),
             callbacks: OnceLock::new(),
             leadership: watch::Sender::new(leadership),
@@ -127,6 +129,11 @@ impl SingleNode {
     /// Reads the state machine.
     pub fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
         read(&self.machine())
+    }
+
+    /// Returns how often the service has read the state machine, as a measure of its work.
+    pub fn visit_count(&self) -> u64 {
+        self.visit_count.load(Ordering::Relaxed)
     }
 
     fn machine(&self) -> MutexGuard<'_, Machine> {
@@ -221,6 +228,7 @@ impl Replicator for SingleNode {
     }
 
     fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
+        self.visit_count.fetch_add(1, Ordering::Relaxed);
         visit(&self.machine());
     }
 

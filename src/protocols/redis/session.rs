@@ -21,6 +21,7 @@ use super::arguments::is;
 use super::clients::peer_queries::query_handler;
 use super::clients::registry::{ClientInfo, ClientRegistry, RegisteredClient, RegistrationGuard};
 use super::clients::subscribe::{SubscriberCounts, Subscription};
+use super::dispatch::pop_queues::PopQueues;
 use super::parse::RawCommand;
 use super::plans::commands::{Context, LeaseIds};
 use super::reply::{Reply, RespVersion};
@@ -58,6 +59,7 @@ pub(super) struct ListenerState {
     pub(super) scripts: LruCache<String, Script>,
     pub(super) subscribers: Arc<SubscriberCounts>,
     pub(super) clients: Arc<ClientRegistry>,
+    pub(super) pop_queues: PopQueues,
 }
 
 impl ListenerState {
@@ -76,6 +78,7 @@ impl ListenerState {
             scripts: LruCache::default(),
             subscribers,
             clients,
+            pop_queues: PopQueues::default(),
         }
     }
 

@@ -1,8 +1,8 @@
 //! BLPOP, BRPOP, BLMOVE and BRPOPLPUSH, which block until a list has an item.
 //!
 //! A non-empty list is a held lock, so pushing to an empty list produces a grant event. That event
-//! wakes the blocked clients on every node. Each of them retries its command, and one gets the
-//! item.
+//! wakes the first blocked client on each node (see [`pop_queues`](super::pop_queues)). Each of
+//! them retries its command, and one gets the item.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,16 +13,17 @@ use oarlock_service::gateway::streams::recent_events::{FoundEvents, Interest, In
 use oarlock_service::rpc::error::ServiceError;
 use tokio::time::sleep;
 
+use super::pop_queues::QueuedPop;
 use crate::redis::plans::plan::Plan;
 use crate::redis::reply::Reply;
 use crate::redis::session::Session;
 
 impl Session {
-    /// Runs a blocking command, and retries it whenever one of its keys is created, until it gets
+    /// Runs a blocking command, and retries it whenever one of its lists is created, until it gets
     /// an item or `timeout` elapses.
     pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {
         let service = &self.shared.service;
-        let names = plan.names();
+        let queued = self.shared.pop_queues.join(plan.source_lists());
         let mut stream_permit = None;
         let mut deadline = std::pin::pin!(sleep(timeout));
         loop {
@@ -58,7 +59,20 @@ impl Session {
                     return Reply::Error(format!("LOADING {reason}"));
                 }
                 () = deadline.as_mut() => return Reply::NilArray,
-                () = self.wait_for_grant(&names, from_revision) => {}
+                () = self.wait_for_item(&queued, from_revision) => {}
+            }
+        }
+    }
+
+    /// Waits until a list was created at `from_revision` or later, and the command is the first in
+    /// its queue. An earlier client may have taken the item meanwhile.
+    async fn wait_for_item(&self, queued: &QueuedPop<'_>, from_revision: u64) {
+        loop {
+            let lists = queued.watched_lists();
+            tokio::select! {
+                biased;
+                () = queued.promoted() => {}
+                () = self.wait_for_grant(&lists, from_revision), if !lists.is_empty() => return,
             }
         }
     }

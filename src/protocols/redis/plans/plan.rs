@@ -77,6 +77,15 @@ impl Plan {
         }
     }
 
+    /// Returns the lists from which a blocking command takes its item.
+    pub(crate) fn source_lists(&self) -> BTreeSet<LockName> {
+        match self {
+            // The second key is the destination.
+            Self::Compute(names, Operation::Move(..)) => names.iter().take(1).cloned().collect(),
+            _ => self.names(),
+        }
+    }
+
     /// Runs the command against an overlay.
     pub(crate) fn run(&self, overlay: &mut KeyOverlay<'_>) -> Result<Reply, KeyNotLoaded> {
         match self {

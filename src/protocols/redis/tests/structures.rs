@@ -62,6 +62,56 @@ async fn blocking_pop_receives_one_item() {
     holder.assert_replies("llen a\r\n", ":1\r\n").await;
 }
 
+/// Connects a client that blocks in `command`.
+async fn blocked_client(node: &Node, command: &str) -> Client {
+    let mut client = node.connect();
+    client.send(format!("{command}\r\n").as_bytes()).await;
+    // The paused clock advances only once all tasks are idle.
+    sleep(Duration::from_millis(1)).await;
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn push_costs_the_same_for_any_number_of_blocked_clients() {
+    let mut costs = Vec::new();
+    for count in [10, 200] {
+        let node = node();
+        let mut waiters = Vec::new();
+        for _ in 0..count {
+            waiters.push(blocked_client(&node, "blpop a 0").await);
+        }
+
+        let mut holder = node.connect();
+        let visits_before = node.solo.visit_count();
+        holder.assert_replies("rpush a x\r\n", ":1\r\n").await;
+        waiters[0].assert_receives("*2\r\n$1\r\na\r\n$1\r\nx\r\n", "the first blpop").await;
+        sleep(Duration::from_millis(1)).await;
+        costs.push(node.solo.visit_count() - visits_before);
+    }
+    assert!(costs[1] <= 2 * costs[0], "reads of the state with 10 and 200 waiters: {costs:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_client_is_served_whatever_the_clients_before_it_wait_for() {
+    let node = node();
+    let _mover = blocked_client(&node, "blmove empty a left left 0").await;
+    let mut impatient = blocked_client(&node, "blpop a 1").await;
+    let departed = blocked_client(&node, "blpop a 0").await;
+    let mut either = blocked_client(&node, "blpop a b 0").await;
+    let mut first = blocked_client(&node, "blpop a 0").await;
+    let mut second = blocked_client(&node, "blpop a 0").await;
+
+    impatient.assert_receives("*-1\r\n", "blpop, whose time is over").await;
+    drop(departed);
+    let mut holder = node.connect();
+    holder.assert_replies("rpush b x\r\n", ":1\r\n").await;
+    either.assert_receives("*2\r\n$1\r\nb\r\n$1\r\nx\r\n", "blpop of two lists").await;
+
+    holder.assert_replies("rpush a y z\r\n", ":2\r\n").await;
+    first.assert_receives("*2\r\n$1\r\na\r\n$1\r\ny\r\n", "the first blpop").await;
+    second.assert_receives("*2\r\n$1\r\na\r\n$1\r\nz\r\n", "the second blpop").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn lpos_finds_items() {
     let node = node();
