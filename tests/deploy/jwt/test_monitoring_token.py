@@ -10,9 +10,11 @@ import manual
 from testbed import eventually
 
 STATE = "/terraform/prod"
-PROMETHEUS_COMMAND = re.compile(r"tokens create prometheus((?: --right [\w:/]+)+)")
+PROMETHEUS_COMMAND = re.compile(r"tokens create prometheus((?: --permission [\w:/]+)+)")
 #: The permission `inspect` without a prefix, as an option or in an access file.
-INSPECT_ON_ALL_NAMES = re.compile(r"""--right[ =]inspect:?(?![\w:])|permissions = \[[^]]*["']inspect:?["']""")
+INSPECT_ON_ALL_NAMES = re.compile(
+    r"""--(?:permission|right)[ =]inspect:?(?![\w:])|permissions = \[[^]]*["']inspect:?["']"""
+)
 
 
 def published_texts() -> dict[Path, str]:
