@@ -29,6 +29,8 @@ TIMEOUT_S = 120
 
 #: An id, a number, or a part of a date. A time on another day has a date.
 _VARYING = r"\b(\w*\d\w*|Mon|Tue|Wed|Thu|Fri|Sat|Sun|Jan|Feb|Mar|Apr|May|Ju[nl]|Aug|Sep|Oct|Nov|Dec)\b"
+#: Consecutive replaced words, with their units of time.
+_RUN = r"#( (#|(ms|s|m|min|h)\b))*"
 
 
 def normalize(text: str) -> str:
@@ -38,8 +40,8 @@ def normalize(text: str) -> str:
     `anna@laptop:42`. `renewed 2 s ago` appears only if a holder has run long enough, and is dropped.
     """
     words = " ".join(re.findall(r"\w+", re.sub(r"\S*@\S*", "0", text)))
-    words = re.sub(r"#( (#|(ms|s|m|min|h)\b))*", "#", re.sub(_VARYING, "#", words))
-    return words.replace(" renewed # ago", "")
+    words = re.sub(rf" renewed {_RUN} ago\b", "", re.sub(_VARYING, "#", words))
+    return re.sub(_RUN, "#", words)
 
 
 class Terminal:
