@@ -1,9 +1,6 @@
 //! Basic behaviour of the HTTP API: any node serves requests, waiters are granted the lock, retries
 //! are deduplicated, and requests fail cleanly without a quorum.
 
-mod holders;
-mod links;
-
 use std::sync::Barrier;
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
 """Repeatedly acquires a lock, and records the intervals in which the client reported it as held.
 
-Usage: holder.py threads|asyncio|signals|forks ENDPOINTS LOCK TTL UNTIL
+Unlike the driver, it uses the client from asyncio, from a signal handler, or across a fork.
+
+Usage: holder.py asyncio|signals|forks ENDPOINTS LOCK TTL UNTIL
 
 UNTIL is the time to stop, in seconds since boot. Each output line has the start and end of one
 interval, in milliseconds since boot, and the fencing token. Standard error is a full pipe, to check
@@ -83,14 +85,6 @@ def hold_time() -> float:
     return 2 * TTL * random.random() ** 6
 
 
-def threads() -> None:
-    with Client(ENDPOINTS).lock(NAME, **lock_options()) as lock:
-        interval, until = HoldInterval(lock), now() + hold_time()
-        while interval.holds() and now() < until:
-            lock.lost.wait(POLL_INTERVAL)
-        interval.record()
-
-
 async def in_loop() -> None:
     lost = asyncio.Event()
     async with AsyncClient(ENDPOINTS).lock(NAME, on_lost=lost.set, **lock_options()) as lock:
@@ -142,7 +136,7 @@ def forks() -> None:
 
 
 def main() -> None:
-    modes = {"threads": threads, "signals": signals, "forks": forks}
+    modes = {"signals": signals, "forks": forks}
     mode = modes.get(MODE, lambda: asyncio.run(in_loop()))
     while now() < UNTIL:
         # The signal can also arrive between two iterations.

@@ -1,4 +1,4 @@
-"""A TCP proxy between a client and a node, which can delay or drop traffic."""
+"""A TCP proxy between a client and a node, which can delay, stall or drop traffic."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class Proxy:
     """Forwards connections to one loopback port."""
 
     def __init__(self, port: int) -> None:
-        #: The delay of each chunk of a response, in seconds.
-        self.delay = 0.0
+        #: The delay of each chunk of a response, and of a request, in seconds.
+        self.delay = self.request_delay = 0.0
         #: Whether to drop all traffic in both directions, while connections stay open.
         self.is_silent = False
         #: Whether requests for event streams are forwarded. Otherwise they are rejected with 429.
@@ -33,6 +33,10 @@ class Proxy:
         self._port = port
         #: Connections from an earlier generation are forgotten.
         self._generation = 0
+        self._is_cut = False
+        #: Set unless the proxy is stalled.
+        self._flowing = asyncio.Event()
+        self._flowing.set()
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -48,6 +52,22 @@ class Proxy:
         """
         self._generation += 1
 
+    def stall(self) -> None:
+        """Holds back all traffic until `heal`, while connections stay open."""
+        self._flowing.clear()
+
+    def cut(self) -> None:
+        """Closes all connections, and closes new ones immediately until `heal`."""
+        self._is_cut = True
+        for connection in self._connections:
+            connection.cancel()
+
+    def heal(self) -> None:
+        """Ends a delay, a stall or a cut."""
+        self.delay = self.request_delay = 0.0
+        self._is_cut = False
+        self._flowing.set()
+
     async def end(self) -> None:
         """Closes all connections."""
         if self._server is not None:
@@ -57,6 +77,9 @@ class Proxy:
         await asyncio.gather(*self._connections, return_exceptions=True)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._is_cut:
+            writer.close()
+            return
         task = asyncio.current_task()
         assert task is not None, "asyncio runs this in a task"
         self._connections.add(task)
@@ -97,6 +120,8 @@ class Proxy:
                     self.quota_rejections -= 1
                     await reject(part, client, to_client, 429, "quota-exceeded")
                     return
+                await asyncio.sleep(self.request_delay)
+                await self._flowing.wait()
                 if forwards():
                     to_node.write(part)
                     await to_node.drain()
@@ -107,6 +132,7 @@ class Proxy:
                     self.losses -= 1
                     return
                 await asyncio.sleep(self.delay)
+                await self._flowing.wait()
                 if forwards():
                     to_client.write(part)
                     await to_client.drain()
