@@ -127,28 +127,12 @@ def _run(program: str, proxy: RecordingProxy, line: str) -> Fields:
         # Reads and renewals run in the background, and may or may not start before the command
         # exits.
         is_background = request["method"] == "GET" or (request["path"].endswith("/renew") and words[0] != "renew")
-        if is_background or _needs_level_8(request) or _releases_handed_over_lease(request, requests):
-            continue
-        # A nested command first checks whether its own parent blocks it, which changes nothing.
-        is_check = request["query"].get("dry_run") == "true" or request["path"].startswith("/v1/fence")
-        if is_check and words[0] == "run":
+        if is_background:
             continue
         # On a slow host, the CLI sends a request again before it has the response.
         if request not in requests:
             requests.append(request)
     return {"exit": done.returncode, "requests": requests}
-
-
-def _needs_level_8(request: Fields) -> bool:
-    """Whether the cluster rejects the request for its feature level. The CLI then sends an older form."""
-    has_pipeline = "pipeline" in (request["body"] or {})
-    return has_pipeline or request["path"].startswith(("/v1/failures", "/v1/kept/"))
-
-
-def _releases_handed_over_lease(request: Fields, earlier: list[Fields]) -> bool:
-    """Whether this is the release that the released CLI sends after `--on-failure keep`, to no effect."""
-    handed_over = [other["id"] for other in earlier if other["path"] == "/v1/leases/ID/hand-over"]
-    return request["method"] == "DELETE" and request.get("id") in handed_over
 
 
 def _normalize(request: Fields) -> Fields:

@@ -16,7 +16,7 @@ from messages import Json
 #: other.
 ID_FIELDS = {"lease_id", "session_id", "waiter_ids", "plan", "token_id", "access_token", "uuid", "id", "clientID"}
 #: The ids that the CLI creates or repeats in its requests.
-ID_FIELDS |= {"request_id", "idempotency-key", "under", "enclosing"}
+ID_FIELDS |= {"request_id", "lease_ids", "idempotency-key", "under", "enclosing"}
 #: Texts for people. They must be present, but their wording may change.
 TEXT_FIELDS = {"title", "detail", "details", "text", "note", "warnings", "message", "error", "Info"}
 #: Durations that depend on the time at which a node served the request.

@@ -15,7 +15,9 @@ from workload import plan
 from workload.plan import Workload
 from workload.rare_cases import RARE_CASES
 
-#: Disconnected waiters stay queued for five minutes, and would leave at different steps.
+#: The highest feature level of the release, and those at which a cluster may still be pinned.
+LEVELS = (8, 7, 6)
+#: Below level 8, disconnected waiters stay queued for five minutes, and would leave at different steps.
 SCENARIO_LIMIT_S = 290
 
 
@@ -133,12 +135,8 @@ def compare_clis(run: Run, level: int) -> None:
 
 #: The longest scenarios come first, because they run in parallel.
 SCENARIOS: dict[str, Callable[[Run], None]] = {
-    "mixed-7": partial(compare_mixed_cluster, level=7),
-    "mixed-6": partial(compare_mixed_cluster, level=6),
-    "tokens-7": partial(compare_nodes, level=7, has_access_control=True),
-    "tokens-6": partial(compare_nodes, level=6, has_access_control=True),
-    "open-7": partial(compare_nodes, level=7, has_access_control=False),
-    "open-6": partial(compare_nodes, level=6, has_access_control=False),
-    "cli-7": partial(compare_clis, level=7),
-    "cli-6": partial(compare_clis, level=6),
+    **{f"mixed-{level}": partial(compare_mixed_cluster, level=level) for level in LEVELS},
+    **{f"tokens-{level}": partial(compare_nodes, level=level, has_access_control=True) for level in LEVELS},
+    **{f"open-{level}": partial(compare_nodes, level=level, has_access_control=False) for level in LEVELS},
+    **{f"cli-{level}": partial(compare_clis, level=level) for level in LEVELS},
 }

@@ -104,7 +104,8 @@ def manage_identities(round: Round) -> None:
     round.call("POST", "/v1/identities", {"identities": [{"name": "mail", "quotas": {"locks": None}}]})
     round.call("POST", "/v1/identities", {"identities": [identity], "prune": True, "dry_run": True})
     jwt = {"issuer": "ci", "audience": "oarlock:locks/shop", "claims": {"project": "shop"}}
-    token = round.call("POST", "/v1/tokens", {"name": "shop", "rights": ["acquire:shop/"], "jwt": jwt})
+    extension = {"jwt_extension_ms": DAY_MS // 24} if round.level >= 8 else {}
+    token = round.call("POST", "/v1/tokens", {"name": "shop", "rights": ["acquire:shop/"], "jwt": jwt} | extension)
 
     for path in ("/v1/identities", "/v1/issuers"):
         round.call("GET", path)

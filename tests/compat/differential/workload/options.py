@@ -34,6 +34,11 @@ def pick_wait(round: Round) -> Fields:
     return {"wait_ms": round.pick(1, 25 * MINUTE_MS, HOUR_MS, 8 * HOUR_MS), "grace_ms": GRACE_MS}
 
 
+def _build(round: Round) -> Fields:
+    pipeline = round.some(0.5, pipeline=round.pick("deploy", "hotfix")) if round.level >= 8 else {}
+    return {"build": round.random.randint(1, 5)} | pipeline
+
+
 def _once(round: Round) -> Fields:
     started_ms = int(time.time() * 1000) + round.pick(-47, 0, 47) * PERIOD_MS // 100
     return {"once": {"period_ms": PERIOD_MS} | round.some(0.6, started_ms=started_ms)}
@@ -49,7 +54,7 @@ LEASE_OPTIONS: dict[str, Callable[[Round], Fields]] = {
 }
 #: These options also change the metadata or the history of a lease.
 MARKING_OPTIONS: dict[str, Callable[[Round], Fields]] = {
-    "build": lambda round: {"build": round.random.randint(1, 5)},
+    "build": _build,
     "override": lambda round: {"override": "hotfix"},
     "once": _once,
 }

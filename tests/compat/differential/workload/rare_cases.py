@@ -1,5 +1,6 @@
 """Sequences that random requests would seldom produce."""
 
+import itertools
 from collections.abc import Callable
 
 from messages import Fields, Request, Response
@@ -63,6 +64,48 @@ def queue_is_ordered(round: Round) -> None:
     _acquire(round, lock, OWNER | WAIT)
     waiter_id = round.call("GET", f"/v1/locks/{lock}").body.get("waiter_ids", ["0" * 16])[0]
     round.call("DELETE", f"/v1/locks/{lock}", waiter=waiter_id, reason="stuck")
+
+
+def pipelines_order_their_builds(round: Round) -> None:
+    for is_multi_lock in (False, True):
+        lock = round.unique_name()
+        for pipeline, build in (("deploy", 2), ("deploy", 1), ("hotfix", 1)):
+            fields = OWNER | {"pipeline": pipeline, "build": build}
+            if round.send(build_acquire([lock], fields, round.callers.admin, is_multi_lock)).is_success:
+                round.call("DELETE", f"/v1/leases/{round.leases[-1].id}")
+        round.call("GET", f"/v1/locks/{lock}")
+
+
+def failure_is_reported(round: Round) -> None:
+    """Reports each result, with and without keeping the lock, and retries each write."""
+    for result, keep in itertools.product(("failed", "stopped"), (False, True)):
+        lock = round.unique_name()
+        lease = _acquire(round, lock, OWNER | {"lock_delay_ms": 45 * MINUTE_MS}, round.callers.team).body
+        report = {"lease_ids": [lease["lease_id"], UNKNOWN_ID], "result": result, "reason": "exit code 3", "keep": keep}
+        for _ in range(2):
+            round.call("POST", "/v1/failures", report, round.callers.team)
+        round.call("GET", f"/v1/locks/{lock}")
+
+        request_id = round.request_id()
+        for _ in range(2):
+            round.call("DELETE", f"/v1/kept/{lock}", None, round.callers.team, request_id=request_id)
+        _acquire(round, lock, OWNER | {"owner": "rival"})
+        round.call("GET", f"/v1/history/{lock}")
+
+
+def closed_waiter_leaves_queue(round: Round) -> None:
+    if round.level < 8:
+        return
+
+    pair, lock = round.pair, round.unique_name()
+    _acquire(round, lock, OWNER)
+    _acquire(round, lock, OWNER | WAIT)
+    for stream in round.waits.pending.pop().streams:
+        stream.close()
+
+    inspection = pair.as_admin(Request("GET", f"/v1/locks/{lock}"))
+    pair.wait_until(f"the queue of {lock} is empty", lambda side: side.send(inspection)().body["queue_length"] == 0)
+    round.call("GET", f"/v1/locks/{lock}")
 
 
 def permit_limit_changes(round: Round) -> None:
@@ -291,6 +334,9 @@ def watch_is_denied(round: Round) -> None:
 RARE_CASES: list[Callable[[Round], None]] = [
     sessions_deadlock,
     queue_is_ordered,
+    pipelines_order_their_builds,
+    failure_is_reported,
+    closed_waiter_leaves_queue,
     permit_limit_changes,
     tick_fails,
     commands_join_holder,

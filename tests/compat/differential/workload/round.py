@@ -74,7 +74,7 @@ class Round:
     _unique_names: int = 0
 
     def __post_init__(self) -> None:
-        self.waits = Waits(self.pair, self._record)
+        self.waits = Waits(self.pair, self.level, self._record)
         #: The locks for which random requests compete. The last two belong to other protocols.
         self.locks = [f"{self.name}/{lock}" for lock in ("a/1", "a/2", "a/3", "b/1", "b/2")]
         self.locks += [f"redis/0/{self.name}/1", f"terraform/{self.name}/1"]
@@ -125,11 +125,7 @@ class Round:
     def send(self, request: Request) -> Response:
         """Sends a request through another gateway than the last one, and waits for its effects."""
         self._check_denial(request)
-        if "dry_run" in request.query:
-            # A follower of the release omits the obstacle `quota-exceeded`, unlike the reference.
-            self.pair.candidate.use_leader_as_gateway()
-        else:
-            self.pair.candidate.switch_gateway(is_read=request.method == "GET" and request.path.startswith("/v1/"))
+        self.pair.candidate.switch_gateway(is_read=request.method == "GET" and request.path.startswith("/v1/"))
 
         if is_long_wait(request):
             response = self.waits.start(replace(request, transport=Transport.STREAMED))
