@@ -108,6 +108,7 @@ impl Cluster {
         if let Some(node) = self.nodes.get_mut(&id)
             && let (Some(process), Some(at)) = (&node.process, node.paused_at.take())
         {
+            self.common.net.record_pause(id, at);
             let paused_ms = self.now.ms() - at;
             with_wall_error(node.wall_error.0, || process.skip(paused_ms, node.disk_delay()));
         }

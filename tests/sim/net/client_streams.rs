@@ -3,17 +3,22 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::State;
 use super::pipes::Pipe;
+use super::{Net, State};
 use crate::trace::lock;
 
 /// The times after which a node and a client give up a connection whose probes get no response.
 const NODE_TIMEOUT_MS: u64 = 10_000;
 const CLIENT_TIMEOUT_MS: u64 = 20_000;
 
-/// A node may take a close for a half-close if it arrives this soon after the request. The manual
-/// states 75 ms, or 250 ms if the node pauses briefly.
-const HALF_CLOSE_MS_MAX: u64 = 300;
+/// The limits in "Late requests" of `docs/operations/failure-modes.md`. A node takes a close for a
+/// half-close if it comes within 75 ms of the request. The node may not notice a pause of up to
+/// 250 ms, so those 75 ms start again at the end of such a pause.
+const HALF_CLOSE_MS: u64 = 75;
+const UNNOTICED_PAUSE_MS_MAX: u64 = 250;
+
+/// A node whose clock is slow needs one more millisecond to measure [`HALF_CLOSE_MS`].
+const DRIFT_MS: u64 = 1;
 
 /// When the packets of one direction of a stream have arrived. Clones share the record.
 #[derive(Clone, Default)]
@@ -22,7 +27,8 @@ pub(crate) struct Delivery(Arc<Mutex<Arrivals>>);
 /// Simulated times, in milliseconds.
 #[derive(Default)]
 struct Arrivals {
-    last_data: u64,
+    /// A close before this time may count as a half-close.
+    half_close_until: u64,
     close: Option<u64>,
     end: Option<u64>,
 }
@@ -32,7 +38,7 @@ impl Delivery {
     /// which it has ended the stream itself.
     pub(crate) fn disconnect_visible_at(&self) -> Option<u64> {
         let arrivals = lock(&self.0);
-        let disconnect = arrivals.close.filter(|at| *at >= arrivals.last_data + HALF_CLOSE_MS_MAX);
+        let disconnect = arrivals.close.filter(|at| *at >= arrivals.half_close_until);
         disconnect.into_iter().chain(arrivals.end).min()
     }
 
@@ -42,13 +48,34 @@ impl Delivery {
         if bytes.is_empty() {
             arrivals.close = Some(now);
         } else {
-            arrivals.last_data = now;
+            arrivals.half_close_until = now + HALF_CLOSE_MS + DRIFT_MS;
+        }
+    }
+
+    /// Records a pause of the receiver that it may not have noticed.
+    fn record_short_pause(&self, paused_at: u64, now: u64) {
+        let mut arrivals = lock(&self.0);
+        if arrivals.close.is_none_or(|at| at >= paused_at) {
+            arrivals.half_close_until = now + HALF_CLOSE_MS + DRIFT_MS;
         }
     }
 
     /// Records that the receiver has closed the stream or lost it, or that its process has ended.
     pub(super) fn record_end(&self, now: u64) {
         lock(&self.0).end.get_or_insert(now);
+    }
+}
+
+impl Net {
+    /// Records that a node resumes now from a pause.
+    pub(crate) fn record_pause(&self, node: u64, paused_at: u64) {
+        let now = self.now.ms();
+        if now - paused_at > UNNOTICED_PAUSE_MS_MAX {
+            return;
+        }
+        for pipe in lock(&self.state).pipes.values().filter(|pipe| pipe.to == node) {
+            pipe.delivery.record_short_pause(paused_at, now);
+        }
     }
 }
 
@@ -65,7 +92,8 @@ impl State {
     /// Probes the stream whose requests the pipe `id` carries.
     fn probe(&mut self, id: u64, now: u64) {
         let Pipe { from, to, other, silent, has_timed_out, .. } = self.pipes[&id];
-        let is_lost = silent || self.cut_by(from, to).or(self.cut_by(to, from)).is_some();
+        let is_cut = self.cut_by(from, to).or(self.cut_by(to, from)).is_some();
+        let is_lost = silent || is_cut || self.blocked_dials.contains_key(&(from, to));
         let pipe = self.pipes.get_mut(&id).expect("the pipe exists");
         pipe.probes_lost_since = is_lost.then(|| pipe.probes_lost_since.unwrap_or(now));
         let lost_ms = pipe.probes_lost_since.map_or(0, |since| now - since);
