@@ -17,7 +17,8 @@
 //! ```
 //!
 //! A run has either `clients`, which call the service and use every lock feature, or `users`, which
-//! connect over the network and have an oracle of their own.
+//! connect over the network and have an oracle of their own. Most seeds turn on only one or two
+//! kinds of client and of fault; see `swarm.rs`.
 //!
 //! A failure prints the command that reproduces it. A large range of seeds must also trigger every
 //! kind of fault and reach every expected event; see `fault_coverage.rs`.
@@ -65,6 +66,7 @@ mod slow_commits;
 mod snapshot_repair;
 mod stalls;
 mod state_comparison;
+mod swarm;
 mod trace;
 mod transfers;
 mod users;

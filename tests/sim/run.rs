@@ -14,8 +14,9 @@ use crate::node::Common;
 use crate::oracle::{Counts, Oracle};
 use crate::panics;
 use crate::random::Random;
+use crate::swarm::Breadth;
 use crate::trace::{Now, Trace, lock};
-use crate::users::Users;
+use crate::users::{UserKind, UserMix, Users};
 use crate::workload::Workload;
 
 /// Time after healing within which all requests must finish and all nodes must agree. The final
@@ -24,9 +25,6 @@ const REST_MS_MAX: u64 = 60_000;
 
 /// Time for which the clients keep working in an outage.
 const OUTAGE_WORK_MS: u64 = 10_000;
-
-/// Probability, per mille, that a run with users ends with a partial fault.
-const PARTIAL_FAULT_PER_MILLE: u64 = 400;
 
 /// Time for which jobs acquire and queue before a partial fault starts.
 const PARTIAL_FAULT_LEAD_MS: u64 = 2_000;
@@ -97,29 +95,35 @@ impl Length {
 pub(crate) fn run(seed: u64, length: Length) -> Report {
     panics::watch();
     let mut random = Random::new(seed);
-    let has_users = seed.is_multiple_of(2);
-    let auth_required = has_users && random.per_mille(500);
+    let breadth = Breadth::of(seed);
+    let mix = seed.is_multiple_of(2).then(|| UserMix::draw(breadth, &mut random.fork()));
+    let auth_required = mix.as_ref().is_some_and(|mix| mix.auth_required);
     let mut cluster = new_cluster(&mut random, length, auth_required);
     let Common { members, coverage, .. } = cluster.common.clone();
 
-    let busy_ms = random.within(length.busy_ms, length.busy_ms_max);
-    let mut plan = faults::plan(&mut random.fork(), &members, busy_ms, has_users, &coverage);
-    upgrades::add_to(&mut plan, &mut random.fork(), &members, &coverage);
-    let outage_ms_max = length.outage_ms_max(has_users);
-    let outage = outages::plan(&mut random.fork(), &members, outage_ms_max, &coverage);
+    let is_idle = mix.as_ref().is_some_and(UserMix::has_only_patient_jobs);
+    let busy_ms = if is_idle { 0 } else { random.within(length.busy_ms, length.busy_ms_max) };
+    let mut plan =
+        faults::plan(&mut random.fork(), &members, busy_ms, breadth, mix.as_ref(), &coverage);
+    let mut outage = None;
+    if breadth == Breadth::Wide {
+        upgrades::add_to(&mut plan, &mut random.fork(), &members, &coverage);
+        let outage_ms_max = length.outage_ms_max(mix.is_some());
+        outage = outages::plan(&mut random.fork(), &members, outage_ms_max, &coverage);
+    }
     let spares = if faults::joins(&plan) { spares_of(&members) } else { Vec::new() };
     let endpoints = [members, spares].concat();
 
-    if has_users {
-        let mut users = Users::start(&cluster, endpoints, random.fork());
-        run_faults(&plan, outage.as_ref(), &mut cluster, &mut users);
-        if random.per_mille(PARTIAL_FAULT_PER_MILLE) {
+    if let Some(mix) = mix {
+        let mut users = Users::start(&cluster, endpoints, &mix, random.fork());
+        run_faults(plan, outage.as_ref(), &mut cluster, &mut users);
+        if mix.has(UserKind::PatientJobs) {
             run_partial_fault(&mut cluster, &mut users, &mut random);
         }
         quiesce(&mut cluster, &mut users);
     } else {
-        let mut clients = ServiceClients::start(&cluster, endpoints, random.fork());
-        run_faults(&plan, outage.as_ref(), &mut cluster, &mut clients);
+        let mut clients = ServiceClients::start(&cluster, endpoints, breadth, random.fork());
+        run_faults(plan, outage.as_ref(), &mut cluster, &mut clients);
         quiesce(&mut cluster, &mut clients);
     }
     report(seed, &cluster)
@@ -187,7 +191,7 @@ fn is_passing(cluster: &Cluster) -> bool {
 
 /// Runs the planned faults and the outage, heals them, and tells the clients to stop.
 fn run_faults(
-    plan: &Plan,
+    mut plan: Plan,
     outage: Option<&Outage>,
     cluster: &mut Cluster,
     workload: &mut dyn Workload,
@@ -202,6 +206,9 @@ fn run_faults(
         }
         cluster.tick();
         workload.tick(1);
+        if let Some(receiver) = workload.take_write_receiver() {
+            plan.aim_at(receiver, cluster.now.ms());
+        }
     }
     if let Some(outage) = outage {
         run_outage(outage, cluster, workload);

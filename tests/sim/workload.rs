@@ -8,6 +8,11 @@ pub(crate) trait Workload {
     /// Runs the clients for `ms`.
     fn tick(&mut self, ms: u64);
 
+    /// Returns the node to which a client has sent a write by name since the last call.
+    fn take_write_receiver(&mut self) -> Option<u64> {
+        None
+    }
+
     /// Makes the clients finish their work, and start nothing new.
     fn stop(&mut self);
 

@@ -6,6 +6,7 @@ mod connection;
 mod failures;
 mod holding;
 mod named;
+mod options;
 mod outcome;
 mod probe;
 mod sessions;

@@ -8,12 +8,9 @@ use oarlock_core::command::{
     Acquire, Claim, Claims, Command, LeaseLifetime, Mode, Mutation, NewTtl, Operation,
     Precondition, Put, Txn, TxnOp,
 };
-use oarlock_core::ids::{
-    HolderName, LeaseId, LockName, Metadata, Owner, Payload, Pipeline, Reason, RequestId,
-};
+use oarlock_core::ids::{HolderName, LeaseId, LockName, Metadata, Owner, Payload, RequestId};
 use oarlock_core::named::{
-    AsHolder, HOLDER_KEY, HolderId, HolderRole, LeaseKind, NewHolderTtl, ReleaseHolder,
-    RenewHolder, TakeOver,
+    AsHolder, HOLDER_KEY, HolderId, HolderRole, LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
 use oarlock_core::outcome::{Grant, Outcome, Rejection};
 use oarlock_core::time::{Grace, HolderTtl, LockDelay, Ttl, Wait};
@@ -21,17 +18,15 @@ use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
 use super::ClientEnv;
+use super::options::OptionRates;
 use super::outcome::outcome;
 use super::work::{Client, REQUEST_TIMEOUT};
-use crate::invariants::builds::{BUILD_KEY, PIPELINE_KEY};
 use crate::invariants::joins::{ENCLOSING_KEY, JOB_LOCK, POOL};
-use crate::invariants::{ByName, DELAY_KEY, HOLDER_TTL_MS, KIND_KEY, NAMED, Observation};
+use crate::invariants::{ByName, HOLDER_TTL_MS, KIND_KEY, NAMED, Observation};
 use crate::random::Random;
 use crate::trace::lock;
 
-const HOLDERS: [&str; 3] = ["run-1", "run-2", "run-3"];
-/// The pipelines that deploy under [`LOCKS`], one for each of [`HOLDERS`].
-const PIPELINES: [Option<&str>; 3] = [None, Some("main"), Some("nightly")];
+pub(super) const HOLDERS: [&str; 3] = ["run-1", "run-2", "run-3"];
 const LOCKS: [&str; 2] = ["a", "b"];
 /// A persistent lock with a short TTL, which must not shorten the other locks of its holder.
 const BRIEF_LOCK: &str = "brief";
@@ -61,12 +56,13 @@ impl Client {
 
     fn command_by_name(&mut self, name: &str) -> Command {
         let holder = holder_id(name);
+        let (rates, now_ms) = (&self.option_rates, self.env.now.ms());
         let random = &mut self.random;
         let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
         let acquire = match random.within(0, 26) {
-            0..6 => deployment(name, persistent(random.per_mille(250)), self.env.now.ms(), random),
-            6..10 => deployment(name, LeaseKind::CommandScoped, self.env.now.ms(), random),
-            10..13 => deployment(name, inherited, self.env.now.ms(), random),
+            0..6 => deployment(name, persistent(random.per_mille(250)), rates, now_ms, random),
+            6..10 => deployment(name, LeaseKind::CommandScoped, rates, now_ms, random),
+            10..13 => deployment(name, inherited, rates, now_ms, random),
             13..17 => {
                 let kind = if random.per_mille(300) { persistent(false) } else { inherited };
                 let mut acquire = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
@@ -167,49 +163,24 @@ pub(super) fn persistent(is_background: bool) -> LeaseKind {
     LeaseKind::Persistent { ttl, is_background }
 }
 
-/// A request for one or both of [`LOCKS`], sometimes with a lock-delay, a build or a take-over.
-fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> Acquire {
-    let locks = if random.per_mille(200) { LOCKS.to_vec() } else { vec![*random.pick(&LOCKS)] };
-    let mode = if random.per_mille(400) { Mode::Shared } else { Mode::Exclusive };
+/// A request for one or both of [`LOCKS`], with random options.
+fn deployment(
+    name: &str,
+    kind: LeaseKind,
+    rates: &OptionRates,
+    now_ms: u64,
+    random: &mut Random,
+) -> Acquire {
+    let locks = if random.per_mille(rates.both_locks) {
+        LOCKS.to_vec()
+    } else {
+        vec![*random.pick(&LOCKS)]
+    };
+    let mode = if random.per_mille(rates.shared) { Mode::Shared } else { Mode::Exclusive };
     let wait_ms = if random.per_mille(700) { random.within(100, 3_000) } else { 0 };
     let mut acquire = request(name, kind, &locks, mode, wait_ms, random);
-    if random.per_mille(400) {
-        let delay_ms = random.within(200, 1_200);
-        let Claims::List(claims) = &mut acquire.claims else { unreachable!("a list of claims") };
-        for claim in claims {
-            claim.lock_delay = LockDelay::new(delay_ms).expect("the delay is valid");
-        }
-        note(&mut acquire, DELAY_KEY, delay_ms);
-    }
-    if locks.len() == 1 && mode == Mode::Exclusive && random.per_mille(800) {
-        add_build(&mut acquire, name, now_ms, random);
-    }
-    if locks.len() == 1 && random.per_mille(80) {
-        let reason = Reason::new("outage").expect("the reason is valid");
-        acquire.extras_mut().take_over =
-            Some(TakeOver { reason, reopens_immediately: random.per_mille(500) });
-    }
+    rates.add_to(&mut acquire, name, now_ms, random);
     acquire
-}
-
-/// Gives a request a build of one of [`PIPELINES`], each of which has its own range of numbers.
-fn add_build(acquire: &mut Acquire, name: &str, now_ms: u64, random: &mut Random) {
-    // Requests for one kept lease are merged. If their pipelines differed, the invariants could not
-    // tell from its metadata which one applies.
-    let index = if acquire.lifetime == LeaseLifetime::Forever {
-        HOLDERS.iter().position(|holder| *holder == name).expect("the holder is known")
-    } else {
-        random.within(0, PIPELINES.len() as u64) as usize
-    };
-
-    let build = index as u64 * 1_000 + now_ms / 1_000 + random.within(0, 5);
-    acquire.extras_mut().options.build = Some(build);
-    note(acquire, BUILD_KEY, build);
-    if let Some(pipeline) = PIPELINES[index] {
-        acquire.extras_mut().options.pipeline =
-            Some(Pipeline::new(pipeline).expect("the pipeline is valid"));
-        note(acquire, PIPELINE_KEY, pipeline);
-    }
 }
 
 /// Stores a property of the request in its metadata, for the invariants to read.

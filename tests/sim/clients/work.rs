@@ -15,6 +15,7 @@ use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
 use super::ClientEnv;
+use super::options::OptionRates;
 use super::outcome::{conclude_claim, outcome};
 use crate::invariants::{DELAY_KEY, Effect, LABEL_KEY, Observation};
 use crate::random::Random;
@@ -31,6 +32,7 @@ pub(crate) struct Client {
     pub(crate) env: ClientEnv,
     pub(crate) random: Random,
     pub(crate) locks: u64,
+    pub(super) option_rates: OptionRates,
     pub(crate) stop: Arc<AtomicBool>,
     pub(crate) claims: u64,
     pub(crate) session: Option<(SessionId, u64)>,

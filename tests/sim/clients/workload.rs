@@ -9,12 +9,14 @@ use tokio::task::JoinHandle;
 
 use super::connection::ClientEnv;
 use super::named::probe_by_name;
+use super::options::OptionRates;
 use super::probe::probe;
 use super::watcher::Watcher;
 use super::work::Client;
 use crate::cluster::Cluster;
 use crate::node::runtime;
 use crate::random::Random;
+use crate::swarm::Breadth;
 use crate::workload::Workload;
 
 /// Number of clients that act as named holders.
@@ -22,6 +24,19 @@ const JOBS: u64 = 4;
 
 /// Number of clients that watch all events.
 const WATCHERS: u64 = 2;
+
+#[derive(Clone, Copy)]
+enum ClientKind {
+    Anonymous,
+    NamedHolders,
+    ScheduledJob,
+    Migrations,
+}
+
+impl ClientKind {
+    const ALL: [Self; 4] =
+        [Self::Anonymous, Self::NamedHolders, Self::ScheduledJob, Self::Migrations];
+}
 
 pub(crate) struct ServiceClients {
     runtime: Runtime,
@@ -35,7 +50,12 @@ pub(crate) struct ServiceClients {
 
 impl ServiceClients {
     /// Starts clients that send their requests to these nodes.
-    pub(crate) fn start(cluster: &Cluster, nodes: Vec<u64>, mut random: Random) -> Self {
+    pub(crate) fn start(
+        cluster: &Cluster,
+        nodes: Vec<u64>,
+        breadth: Breadth,
+        mut random: Random,
+    ) -> Self {
         let env = ClientEnv {
             now: cluster.now.clone(),
             listeners: cluster.listeners.clone(),
@@ -47,21 +67,37 @@ impl ServiceClients {
         let runtime = runtime(&mut random);
         let stop: Arc<AtomicBool> = Arc::default();
         let client_count = JOBS + random.within(6, 20);
+        let kinds = breadth.choose(&mut random, &ClientKind::ALL);
+        let option_rates = OptionRates::draw(&mut random);
         let mut client = |id| Client {
             id,
             env: env.clone(),
             random: random.fork(),
             locks,
+            option_rates,
             stop: Arc::clone(&stop),
             claims: 0,
             session: None,
         };
 
         let mut tasks = Vec::new();
-        tasks.extend((1..=JOBS).map(|id| runtime.spawn(client(id).run_by_name())));
-        tasks.extend((JOBS + 1..=client_count).map(|id| runtime.spawn(client(id).run())));
-        tasks.push(runtime.spawn(client(client_count + 1).poll_job()));
-        tasks.push(runtime.spawn(client(client_count + 2).run_migrations()));
+        for kind in kinds {
+            match kind {
+                ClientKind::Anonymous => {
+                    let ids = JOBS + 1..=client_count;
+                    tasks.extend(ids.map(|id| runtime.spawn(client(id).run())));
+                }
+                ClientKind::NamedHolders => {
+                    tasks.extend((1..=JOBS).map(|id| runtime.spawn(client(id).run_by_name())));
+                }
+                ClientKind::ScheduledJob => {
+                    tasks.push(runtime.spawn(client(client_count + 1).poll_job()));
+                }
+                ClientKind::Migrations => {
+                    tasks.push(runtime.spawn(client(client_count + 2).run_migrations()));
+                }
+            }
+        }
         let watchers = (1..=WATCHERS).map(|id| Watcher::new(id, env.clone(), random.fork()));
         let watchers = watchers.collect();
         Self { runtime, tasks, stop, watchers, env, locks, random }

@@ -1,9 +1,10 @@
 //! The fault plan, with one file per kind of fault.
 //!
-//! Each seed enables a random half, quarter or eighth of the kinds, because a mix of all of them
-//! rarely reaches a rare case. The start and end of every fault are drawn in advance. Whether a
+//! A wide seed enables a random half, quarter or eighth of the kinds, and a narrow seed one or two.
+//! The start and end of every fault are drawn in advance, except for those in `aimed.rs`. Whether a
 //! fault had an effect is recorded in `fault_coverage.rs`.
 
+mod aimed;
 mod client_network;
 mod clocks;
 mod copies;
@@ -29,10 +30,13 @@ mod wall_clocks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::aimed::AimedFaults;
 use crate::disk::Survival;
 use crate::fault_coverage::{FaultCoverage, FaultId};
 use crate::net::{DnsHealth, LinkQuality};
 use crate::random::Random;
+use crate::swarm::Breadth;
+use crate::users::UserMix;
 
 /// One change that the simulation makes to nodes or network.
 #[derive(Debug, Clone)]
@@ -188,6 +192,7 @@ const KINDS: &[(&str, Kind)] = &[
 /// the others.
 const USER_KINDS: &[(&str, Kind)] = &[
     ("client link", client_network::cut_links),
+    ("weather", lossy_network::plan),
     ("dns", client_network::dns),
     ("wall clock", wall_clocks::plan),
     ("pause", pauses::plan),
@@ -197,7 +202,7 @@ const USER_KINDS: &[(&str, Kind)] = &[
 
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
     let planned = KINDS.iter().chain(USER_KINDS).map(|(name, _)| *name);
-    planned.chain(outages::KINDS).chain([upgrades::KIND, partial::KIND])
+    planned.chain(aimed::KINDS).chain(outages::KINDS).chain([upgrades::KIND, partial::KIND])
 }
 
 /// All faults of a run.
@@ -210,9 +215,27 @@ pub(crate) struct Plan {
     pub(crate) quiet_from: BTreeSet<u64>,
     /// When the run ends.
     pub(crate) upto_ms: u64,
+    aimed: Option<AimedFaults>,
 }
 
 impl Plan {
+    /// Reports that a user has just sent a write by name to `receiver`, which may start a fault.
+    pub(crate) fn aim_at(&mut self, receiver: u64, now: u64) {
+        let is_quiet = self.quiet_from.range(now.saturating_sub(QUIET_MS.1)..=now).next().is_some();
+        if let Some(aimed) = &mut self.aimed
+            && !is_quiet
+            && let Some((fault, steps)) = aimed.draw(receiver, now)
+        {
+            self.add(fault, steps);
+        }
+    }
+
+    fn add(&mut self, fault: FaultId, steps: impl IntoIterator<Item = TimedStep>) {
+        for (at, step) in steps {
+            self.steps.entry(at).or_default().push((fault, step));
+        }
+    }
+
     /// Adds a period without faults, and drops the later steps of earlier faults. Only in such a
     /// period is a late expiry certainly a bug.
     fn add_quiet(&mut self, from: u64, until: u64) {
@@ -227,21 +250,31 @@ impl Plan {
 const QUIET_PER_MILLE: u64 = 60;
 const QUIET_MS: (u64, u64) = (9_000, 12_000);
 
+/// Probability, per mille, that a run has aimed faults if its users write by name.
+const AIMED_PER_MILLE: u64 = 600;
+
 /// Draws the faults of a run that lasts this long, or until its last quiet time is over.
 pub(crate) fn plan(
     random: &mut Random,
     nodes: &[u64],
     upto_ms: u64,
-    has_users: bool,
+    breadth: Breadth,
+    users: Option<&UserMix>,
     coverage: &FaultCoverage,
 ) -> Plan {
-    let mut switched_on = random.some_of(KINDS);
-    // A run has only about ten faults, so a kind rarely meets itself unless there are few kinds.
-    for _ in 0..random.within(0, 3) {
-        switched_on = random.some_of(&switched_on);
-    }
-    let user_kinds = if has_users { random.some_of(USER_KINDS) } else { Vec::new() };
     let mut plan = Plan { upto_ms, ..Plan::default() };
+    if users.is_some_and(UserMix::writes_by_name) && random.per_mille(AIMED_PER_MILLE) {
+        plan.aimed = Some(AimedFaults::new(random.fork(), nodes, coverage));
+        if breadth == Breadth::Narrow {
+            return plan;
+        }
+    }
+
+    let kinds = draw_kinds(random, breadth, users.is_some());
+    let user_kinds = match breadth {
+        Breadth::Wide => random.some_of(USER_KINDS),
+        Breadth::Narrow => vec![*random.pick(USER_KINDS)],
+    };
     // Leaves time to elect a first leader.
     let mut at = random.within(1_500, 4_000);
     while at + 1_000 < upto_ms {
@@ -251,15 +284,29 @@ pub(crate) fn plan(
             at = until;
             continue;
         }
-        let kinds = if has_users && random.per_mille(600) { &user_kinds } else { &switched_on };
+        let kinds = if users.is_some() && random.per_mille(600) { &user_kinds } else { &kinds };
         let (name, kind) = *random.pick(kinds);
-        let fault = coverage.plan(name);
-        for (at, step) in kind(random, nodes, at) {
-            plan.steps.entry(at).or_default().push((fault, step));
-        }
+        plan.add(coverage.plan(name), kind(random, nodes, at));
         at += random.within(100, 4_000);
     }
     plan
+}
+
+/// Returns the kinds of [`KINDS`] that a run enables.
+fn draw_kinds(random: &mut Random, breadth: Breadth, has_users: bool) -> Vec<(&'static str, Kind)> {
+    match breadth {
+        // The second kind is one of `USER_KINDS`.
+        Breadth::Narrow if has_users => vec![*random.pick(KINDS)],
+        Breadth::Narrow => breadth.choose(random, KINDS),
+        Breadth::Wide => {
+            let mut kinds = random.some_of(KINDS);
+            // A run has only about ten faults, so a kind rarely meets itself among many kinds.
+            for _ in 0..random.within(0, 3) {
+                kinds = random.some_of(&kinds);
+            }
+            kinds
+        }
+    }
 }
 
 /// Whether the plan lets a machine join.

@@ -22,18 +22,20 @@ const RESTART_INTERVAL_MS: u64 = 4_500;
 pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<TimedStep> {
     let node = if random.per_mille(500) { leader } else { *random.pick(nodes) };
     let others: Vec<u64> = nodes.iter().copied().filter(|other| *other != node).collect();
+    let clients: Vec<u64> = CLIENT_HOSTS.collect();
 
-    let step = match random.within(0, 10) {
+    let step = match random.within(0, 11) {
         0 => Step::Cut(random_links(random, node, &others)),
         1 | 2 => Step::BlockDials(random_links(random, node, &others)),
-        3 => Step::Cut(random_links(random, node, &CLIENT_HOSTS.collect::<Vec<_>>())),
-        4 => Step::Pause { node },
-        5 => {
+        3 => Step::BlockDials(random_links(random, node, &[others, clients].concat())),
+        4 => Step::Cut(random_links(random, node, &clients)),
+        5 => Step::Pause { node },
+        6 => {
             let survival = *random.pick(&[Survival::Everything, Survival::Synced]);
             Step::Crash { node, survival, away_ms: DURATION_MS }
         }
-        6 => Step::DiskStall { node, is_stalled: true },
-        7 => {
+        7 => Step::DiskStall { node, is_stalled: true },
+        8 => {
             let delay_ms = random.within(20, 120);
             let distant_nodes = random.some_of(nodes).into_iter();
             return distant_nodes.map(|node| (0, Step::Distance { node, delay_ms })).collect();

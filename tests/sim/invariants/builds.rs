@@ -1,17 +1,18 @@
 //! Builds are ordered for each lock and pipeline. A build is superseded only by a higher one of its
-//! own pipeline, and no command is granted a lock after a higher build of its pipeline.
+//! own pipeline, and no command is granted a lock after a higher build of its pipeline. A
+//! request that overrides is never superseded.
 //!
 //! The simulated pipelines use separate ranges of numbers, so a comparison across pipelines is
 //! detected. `joins.rs` checks the order of the commands that join a grant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::command::Operation;
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Metadata};
 use oarlock_core::outcome::{EndReason, Grant, Outcome, Rejection};
 
-use super::{Entry, Invariant, KIND_KEY, noted, noted_in};
+use super::{Entry, Invariant, KIND_KEY, noted, noted_in, overrides};
 use crate::fault_coverage::FaultCoverage;
 
 /// Metadata keys under which clients store the build of a request, and its pipeline.
@@ -26,13 +27,14 @@ pub(super) type HighestBuilds = BTreeMap<String, u64>;
 pub(super) struct Build {
     pipeline: String,
     number: u64,
+    overrides: bool,
 }
 
 impl Build {
     pub(super) fn of(metadata: &Metadata) -> Option<Self> {
         let number = noted_in(metadata, BUILD_KEY)?.parse().ok()?;
         let pipeline = noted_in(metadata, PIPELINE_KEY).unwrap_or_default().to_owned();
-        Some(Self { pipeline, number })
+        Some(Self { pipeline, number, overrides: overrides(metadata) })
     }
 
     pub(super) fn record_in(&self, builds: &mut HighestBuilds) {
@@ -46,9 +48,31 @@ impl Build {
     }
 }
 
+/// The locks that a client has requested with an override. An override may lower the build of its
+/// lock, and no event shows when it does. The order of grants is therefore checked only until then.
+#[derive(Default)]
+pub(super) struct OverriddenLocks(BTreeSet<LockName>);
+
+impl OverriddenLocks {
+    pub(super) fn record(&mut self, entry: &Entry<'_>) {
+        for (_, operation, _) in entry.operations() {
+            if let Operation::Acquire(acquire) = operation
+                && overrides(&acquire.metadata)
+            {
+                self.0.extend(acquire.claims().iter().map(|claim| claim.name.clone()));
+            }
+        }
+    }
+
+    pub(super) fn contains(&self, name: &LockName) -> bool {
+        self.0.contains(name)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Builds {
     coverage: FaultCoverage,
+    overridden: OverriddenLocks,
     requested: BTreeMap<LockName, HighestBuilds>,
     granted: BTreeMap<LockName, HighestBuilds>,
 }
@@ -60,6 +84,9 @@ impl Builds {
 
     fn check_superseded(&self, name: &LockName, build: &Build) -> Result<(), String> {
         self.coverage.reach("a build superseded");
+        if build.overrides {
+            return Err(format!("{build:?} overrides, and was superseded on {name}"));
+        }
         let requested = self.requested.get(name);
         if requested.is_some_and(|requested| build.is_behind(requested)) {
             return Ok(());
@@ -76,7 +103,11 @@ impl Builds {
 
         let granted = self.granted.entry(grant.name.clone()).or_default();
         if build.is_behind(granted) {
-            return Err(format!("{granted:?} was followed by {grant:?}"));
+            if build.overrides {
+                self.coverage.reach("an older build granted by an override");
+            } else if !self.overridden.contains(&grant.name) {
+                return Err(format!("{granted:?} was followed by {grant:?}"));
+            }
         }
         if granted.values().any(|highest| *highest > build.number) {
             self.coverage.reach("a build granted after a higher one of another pipeline");
@@ -96,6 +127,7 @@ impl Invariant for Builds {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        self.overridden.record(entry);
         for (_, operation, outcome) in entry.operations() {
             let Operation::Acquire(acquire) = operation else { continue };
             let Some(build) = Build::of(&acquire.metadata) else { continue };

@@ -1,12 +1,12 @@
-//! While a freeze is active, no lock that it covers is granted to a new client. The simulated
-//! clients never bypass a freeze, so the only exceptions are a hand-over and an overwrite.
+//! While a freeze is active, no lock that it covers is granted to a new client. The exceptions are
+//! an override, a hand-over and an overwrite.
 
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::EndReason;
 
 use super::freezes::Freezes;
-use super::{Entry, Invariant};
+use super::{Entry, Invariant, overrides};
 use crate::fault_coverage::FaultCoverage;
 
 pub(super) struct Frozen {
@@ -41,7 +41,10 @@ impl Invariant for Frozen {
                 EventKind::Granted { grant, .. }
                     if self.freezes.cover(&grant.name) && before != Some(&grant.name) =>
                 {
-                    return Err(format!("{} is frozen, and granted: {grant:?}", grant.name));
+                    if !overrides(&grant.metadata) {
+                        return Err(format!("{} is frozen, and granted: {grant:?}", grant.name));
+                    }
+                    self.coverage.reach("a freeze overridden");
                 }
                 EventKind::Ended { ended, .. } => {
                     let is_replaced =

@@ -2,7 +2,7 @@
 //!
 //! - A command with an inherited name shares the grant of another command only if that encloses it.
 //! - No command starts during the lock-delay of a lost one, or with an older build than its
-//!   pipeline has run.
+//!   pipeline has run, unless an override has lowered the build.
 //! - Two commands never get the same lock of a pool.
 //!
 //! The event of a join does not describe its lease. So this records the state of the lock at the
@@ -14,7 +14,7 @@ use oarlock_core::event::{EventKind, NoticeKind};
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{EndReason, Grant};
 
-use super::builds::{Build, HighestBuilds};
+use super::builds::{Build, HighestBuilds, OverriddenLocks};
 use super::{DELAY_KEY, Entry, Invariant, KIND_KEY, NAMED, grants_in, is_of_holders, noted};
 use crate::fault_coverage::FaultCoverage;
 
@@ -51,6 +51,7 @@ pub(super) struct Joins {
     running: BTreeMap<LeaseId, Grant>,
     in_lock_delay: BTreeSet<LockName>,
     newest_builds: BTreeMap<LockName, HighestBuilds>,
+    overridden: OverriddenLocks,
 }
 
 impl Joins {
@@ -89,7 +90,8 @@ impl Joins {
         if admission.in_lock_delay {
             return Err(format!("a command started during a lock-delay: {grant:?}"));
         }
-        if build.is_some_and(|build| build.is_behind(&admission.newest_builds)) {
+        let is_behind = build.is_some_and(|build| build.is_behind(&admission.newest_builds));
+        if is_behind && !self.overridden.contains(&grant.name) {
             return Err(format!("builds {:?} were followed by {grant:?}", admission.newest_builds));
         }
         let lock = grant.name.as_str().trim_start_matches(NAMED);
@@ -121,6 +123,7 @@ impl Invariant for Joins {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        self.overridden.record(entry);
         for event in entry.events.iter().filter(|event| is_of_holders(event)) {
             match &event.kind {
                 // A take-over with `now` is granted first, and clears the lock-delay afterwards.

@@ -243,6 +243,9 @@ pub(crate) const LABEL_KEY: &str = "label";
 pub(crate) const DELAY_KEY: &str = "delay_ms";
 pub(crate) const KIND_KEY: &str = "kind";
 
+/// The metadata key under which clients store whether a request overrides freezes and builds.
+pub(crate) const OVERRIDE_KEY: &str = "override";
+
 /// Returns the text under a key of the grant's metadata.
 pub(crate) fn noted<'a>(grant: &'a Grant, key: &str) -> Option<&'a str> {
     noted_in(&grant.metadata, key)
@@ -250,6 +253,10 @@ pub(crate) fn noted<'a>(grant: &'a Grant, key: &str) -> Option<&'a str> {
 
 fn noted_in<'a>(metadata: &'a Metadata, key: &str) -> Option<&'a str> {
     metadata.entries().find(|(its, _)| *its == key).map(|(_, text)| text)
+}
+
+fn overrides(metadata: &Metadata) -> bool {
+    noted_in(metadata, OVERRIDE_KEY) == Some("true")
 }
 
 /// Returns the grants that an outcome delivers to the client of an acquire.

@@ -2,6 +2,7 @@
 //! request opens another, which the load balancer usually sends to another node.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -14,9 +15,7 @@ use super::wire::{Request, Response};
 use super::{UserEnv, sleep_ms};
 use crate::net::{Delivery, REDIS_PORT, Socket};
 use crate::random::Random;
-
-/// The timeouts of libraries, in milliseconds. With the last, only the load balancer gives up.
-const TIMEOUTS_MS: [u64; 5] = [500, 1_000, 2_000, 5_000, 30_000];
+use crate::trace::lock;
 
 /// The delay before the retry of a failed request.
 const BACKOFF_MS: u64 = 150;
@@ -64,7 +63,7 @@ impl Connection {
         Self {
             env: env.clone(),
             balancer: balancer.clone(),
-            timeout: Duration::from_millis(*random.pick(&TIMEOUTS_MS)),
+            timeout: Duration::from_millis(*random.pick(&env.timeouts_ms)),
             close_per_mille: *random.pick(&[0, 200, 1_000]),
             random: random.fork(),
             token: String::new(),
@@ -101,19 +100,33 @@ impl Connection {
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<Response, SendError> {
-        self.send_observed(request, |_| {}).await
+        self.send_observed(request, |_, _| {}).await
     }
 
-    /// Like [`Self::send`], and calls `on_send` just before it writes the request.
-    pub(super) async fn send_observed(
+    /// Sends a write that has only a name, at which the run may aim a fault. Calls `on_send` just
+    /// before it writes the request.
+    pub(super) async fn send_by_name(
         &mut self,
         request: &Request,
         on_send: impl FnOnce(Delivery),
     ) -> Result<Response, SendError> {
+        let write_receiver = Arc::clone(&self.env.write_receiver);
+        let on_send = |node, delivery| {
+            *lock(&write_receiver) = Some(node);
+            on_send(delivery);
+        };
+        self.send_observed(request, on_send).await
+    }
+
+    async fn send_observed(
+        &mut self,
+        request: &Request,
+        on_send: impl FnOnce(u64, Delivery),
+    ) -> Result<Response, SendError> {
         let mut open = self.reuse_or_connect(request.port()).await.ok_or(SendError::NotSent)?;
         let delivery = open.socket.get_ref().delivery().ok_or(SendError::NotSent)?;
-        on_send(delivery.clone());
         self.last_node = open.socket.get_ref().remote_host;
+        on_send(self.last_node, delivery.clone());
         if let Some((first, first_delivery)) = self.abandoned.take()
             && first == *request
             && first_delivery.disconnect_visible_at().is_none()

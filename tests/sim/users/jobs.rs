@@ -42,8 +42,13 @@ pub(super) struct JobProcess {
 }
 
 impl JobProcess {
-    pub(super) fn start(host: u64, env: &UserEnv, random: Random) -> Self {
-        Self { host, env: env.clone(), random, process: None, changes_at: 0 }
+    pub(super) fn new(host: u64, env: &UserEnv, random: Random) -> Self {
+        Self { host, env: env.clone(), random, process: None, changes_at: u64::MAX }
+    }
+
+    /// Starts the first process at the next tick.
+    pub(super) fn start_jobs(&mut self) {
+        self.changes_at = 0;
     }
 
     pub(super) fn tick(&mut self, ms: u64) {
@@ -265,6 +270,9 @@ impl JobRunner {
 
     /// Works under the lock, and releases it. Returns the loss that has ended the work, if any.
     async fn work(&self, job: &Job, guard: LockGuard, sent_at: u64) -> Option<Loss> {
+        if !guard.is_held() {
+            self.env.oracle().report(format!("late grant: {} has got a lost lock", job.owner));
+        }
         let mut work = Vec::new();
         for lease in guard.leases() {
             work.push(Work::start(&self.env.oracle, &lease.lock, &job.owner, job.mode, sent_at));

@@ -12,7 +12,7 @@
 //!
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
 //! `writers` and `counters` change data without a lock, and `visitors` lose their credentials. Each
-//! seed turns on a random subset of them.
+//! seed turns on a random subset of them; see `mix.rs`.
 
 mod admin;
 mod balancer;
@@ -20,6 +20,7 @@ mod connection;
 mod counters;
 mod jobs;
 mod jwt;
+mod mix;
 mod oracle;
 mod pollers;
 mod process;
@@ -36,6 +37,7 @@ use self::admin::Admin;
 use self::balancer::Balancer;
 use self::connection::Connection;
 use self::jobs::JobProcess;
+pub(crate) use self::mix::{UserKind, UserMix};
 use self::oracle::UserOracle;
 use self::pollers::Poller;
 use self::process::UserProcess;
@@ -62,9 +64,12 @@ struct UserEnv {
     /// The nodes whose names and addresses the users know.
     nodes: Vec<u64>,
     auth_required: bool,
+    timeouts_ms: Vec<u64>,
     /// Set once the cluster is prepared. It is empty without authentication.
     access_token: Arc<OnceLock<String>>,
     is_stopping: Arc<AtomicBool>,
+    /// The node to which the latest write by name was sent, until the run takes it.
+    write_receiver: Arc<Mutex<Option<u64>>>,
 }
 
 impl UserEnv {
@@ -101,7 +106,12 @@ pub(crate) struct Users {
 }
 
 impl Users {
-    pub(crate) fn start(cluster: &Cluster, nodes: Vec<u64>, mut random: Random) -> Self {
+    pub(crate) fn start(
+        cluster: &Cluster,
+        nodes: Vec<u64>,
+        mix: &UserMix,
+        mut random: Random,
+    ) -> Self {
         let common = &cluster.common;
         lock(&common.oracle).check_only_replication();
         let env = UserEnv {
@@ -111,35 +121,51 @@ impl Users {
             oracle: Arc::new(Mutex::new(UserOracle::new(cluster))),
             nodes,
             auth_required: common.auth_required,
+            timeouts_ms: mix.timeouts_ms.clone(),
             access_token: Arc::default(),
             is_stopping: Arc::default(),
+            write_receiver: Arc::default(),
         };
 
         let scripts = UserProcess::start(CLIENT_HOSTS.start, &env, random.fork());
         let balancer = Balancer::start(&scripts, &env);
         let job_hosts = CLIENT_HOSTS.skip(1).take(random.within(2, 6) as usize);
-        let job_processes = job_hosts.map(|host| JobProcess::start(host, &env, random.fork()));
+        let job_processes = job_hosts.map(|host| JobProcess::new(host, &env, random.fork()));
         let job_processes = job_processes.collect();
 
         let mut users = Self { env, random, scripts, balancer, job_processes };
-        users.start_scripts();
+        users.start_scripts(mix);
+        if mix.has(UserKind::Jobs) {
+            users.job_processes.iter_mut().for_each(JobProcess::start_jobs);
+        }
         users
     }
 
-    fn start_scripts(&mut self) {
+    fn start_scripts(&mut self, mix: &UserMix) {
         let admin = self.admin();
         self.scripts.spawn(admin.run());
-        if self.env.auth_required {
+        if mix.has(UserKind::Visitors) {
             let visitors = Visitors::new(self.connection(), self.connection(), self.random.fork());
             self.scripts.spawn(visitors.run());
         }
+        if mix.has(UserKind::Pollers) {
+            self.start_pollers();
+        }
+        if mix.has(UserKind::Writers) {
+            self.start_writers();
+        }
+    }
 
+    fn start_pollers(&mut self) {
         for recipe in self.random.some_of(&Recipe::ALL) {
             for number in 0..POLLERS_PER_LOCK {
                 let poller = Poller::new(recipe, number, self.connection(), self.random.fork());
                 self.scripts.spawn(poller.run());
             }
         }
+    }
+
+    fn start_writers(&mut self) {
         for register in self.random.some_of(&Register::ALL) {
             let writer = Writer::new(register, self.connection(), self.random.fork());
             self.scripts.spawn(writer.run());
@@ -174,6 +200,10 @@ impl Workload for Users {
             process.tick(ms);
         }
         self.env.oracle().check_progress();
+    }
+
+    fn take_write_receiver(&mut self) -> Option<u64> {
+        lock(&self.env.write_receiver).take()
     }
 
     fn stop(&mut self) {

@@ -149,7 +149,7 @@ impl Poller {
             let record = |delivery| {
                 copy = Some(self.env.oracle().record_copy(&self.recipe.lock(), None, delivery));
             };
-            if let Ok(response) = self.connection.send_observed(request, record).await {
+            if let Ok(response) = self.connection.send_by_name(request, record).await {
                 self.env.oracle().record_answer(copy.expect("the request was sent"));
                 if response.is_decided() {
                     return;

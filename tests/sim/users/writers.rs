@@ -136,7 +136,7 @@ pub(super) async fn write_version(
         let mut copy = None;
         let record =
             |delivery| copy = Some(env.oracle().record_copy(&name, Some(version), delivery));
-        if let Ok(response) = connection.send_observed(&request, record).await {
+        if let Ok(response) = connection.send_by_name(&request, record).await {
             let copy = copy.expect("the request was sent");
             if response.is_unknown() {
                 env.oracle().record_unknown_outcome(copy);
