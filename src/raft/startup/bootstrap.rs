@@ -219,8 +219,9 @@ fn responding_members(
     match members.keys().next() {
         Some(lowest_id) if params.is_restored && *lowest_id != own_id => {
             Err(io::Error::other(format!(
-                "the initial member with the lowest ID bootstraps the cluster: restore on node \
-                 {lowest_id}, and start node {own_id} with an empty data directory"
+                "the initial member with the lowest ID bootstraps the cluster: stop all nodes, \
+                 restore on node {lowest_id}, and only then start node {own_id} with an empty data \
+                 directory"
             )))
         }
         Some(_) | None => Ok(members),

@@ -1,6 +1,7 @@
 //! Tests `oarlock doctor` on healthy and faulty hosts and clusters.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
@@ -211,6 +212,28 @@ fn host_check_reports_a_stale_member_list_and_a_lost_disk() {
         let (output, findings) = doctor(&["--config", path.to_str().expect("the path is UTF-8")]);
         (findings.to_string().contains("has no data") && !output.status.success()).then_some(())
     });
+}
+
+#[test]
+fn host_check_reads_the_members_with_the_callers_token() {
+    let cluster = Cluster::start();
+    let created = eventually("the first token is created", || {
+        let mut init = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        let output = init.args(["tokens", "init", "--endpoint", cluster.api(1)]).output().ok()?;
+        output.status.success().then_some(output.stdout)
+    });
+    let token_file = cluster.dir.path().join("admin.txt");
+    fs::write(&token_file, created).expect("the token is stored");
+
+    let config = cluster.config(3);
+    let members = |token_file: &Path| {
+        let [config, token_file] = [&config, token_file].map(|path| path.to_string_lossy());
+        verdict(&doctor(&["--config", &config, "--token-file", &token_file]).1, "members")
+    };
+    eventually("the list is checked", || (members(&token_file).0 == "pass").then_some(()));
+
+    let (warned, found) = members(&cluster.dir.path().join("missing.txt"));
+    assert!(warned == "warn" && found.starts_with("not checked"), "{found}");
 }
 
 #[test]

@@ -111,8 +111,9 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
             let change = retry_change(within, || client.replace_member(old, new)).await?;
             globals.show(&change, describe_change);
             note(&format!(
-                "node {new} is now a voter. Unless it has the address of node {old}, update \
-                 `members` on all nodes, or a restore would wait for node {old}"
+                "if node {old} had the lowest ID, or node {new} has another address, update \
+                 `members` on all nodes and `node_id` on node {new}, or a restore would wait for \
+                 node {old}"
             ));
         }
     }

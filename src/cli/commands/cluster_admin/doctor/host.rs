@@ -89,10 +89,10 @@ pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
     checks.extend(certificates::examine(&config, node_id));
 
     checks.push(peers(&config).await.named("peers"));
-    let identity = if globals.is_anonymous() {
-        anonymous_identity(&config, globals.ca_pem())
-    } else {
-        Some(globals.client_options().identity)
+    // The other checks need no credentials, so unusable ones affect only this check.
+    let identity = match globals.clone().for_members(path) {
+        Ok(globals) => Ok(globals.client_options().identity),
+        Err(error) => Err(error.message),
     };
     let member_list = member_list::examine(&config, identity).await;
     checks.extend(member_list.map(|finding| finding.named("members")));

@@ -18,8 +18,11 @@ const UPDATE_ADVICE: &str = "update `members` on all nodes; see \"Update the mem
                              docs/operations/membership.md";
 
 /// Returns `None` if there is nothing to compare, as before the first start of a cluster.
-/// `identity` is `None` if the nodes use TLS and cannot be verified.
-pub(super) async fn examine(config: &Config, identity: Option<Identity>) -> Option<Finding> {
+/// `identity` has the caller's credentials, or the reason why they cannot be loaded.
+pub(super) async fn examine(
+    config: &Config,
+    identity: Result<Identity, String>,
+) -> Option<Finding> {
     if config.members.is_empty() {
         return None;
     }
@@ -68,8 +71,11 @@ async fn lost_disk(config: &Config) -> Option<Finding> {
     ))
 }
 
-async fn fetch_members(config: &Config, identity: Option<Identity>) -> Result<Vec<Member>, String> {
-    let identity = identity.ok_or("there is no CA to verify the nodes")?;
+async fn fetch_members(
+    config: &Config,
+    identity: Result<Identity, String>,
+) -> Result<Vec<Member>, String> {
+    let identity = identity?;
     let endpoints = config.members.iter().map(|member| member.api_address.clone()).collect();
     let client = Client::new(Options { endpoints, deadline: DETAILS_DEADLINE, identity });
     let status = client.cluster().await.map_err(|error| error.to_string())?;
@@ -101,6 +107,10 @@ fn compare(config: &Config, members: &[Member]) -> Finding {
         && members.iter().all(|member| member.id != lowest_id)
     {
         problems.push(format!("node {lowest_id} is no member, but a restore would need it"));
+    }
+    // A running node has its id from its data directory, which a restore empties.
+    if config.members.iter().all(|member| member.id != config.node_id) {
+        problems.push(format!("it lacks this host's `node_id`, {}", config.node_id));
     }
 
     if problems.is_empty() {
