@@ -78,7 +78,7 @@ fn holder(words: &mut Words) -> HolderId {
 fn holder_ttl(text: &str) -> NewHolderTtl {
     let ttl = |text| HolderTtl::new(duration_ms(text)).expect("the TTL is valid");
     match (text, text.strip_suffix('+')) {
-        ("persist", _) => NewHolderTtl::Keep,
+        ("keep", _) => NewHolderTtl::Keep,
         ("none", _) => NewHolderTtl::Never,
         ("default", _) => NewHolderTtl::Default,
         ("exempt", _) => NewHolderTtl::Exempt,
