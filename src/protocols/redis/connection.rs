@@ -147,6 +147,7 @@ async fn serve(
     let mut parser = Parser::default();
     let mut input = InputBuffer::default();
     let mut out = Vec::new();
+    Box::pin(wait_for_clocks(session, stream, &mut input)).await;
     loop {
         // A stopping node closes the connection as soon as it is at rest, which means that closing
         // interrupts no command, transaction or handshake.
@@ -196,6 +197,21 @@ async fn serve(
         if let Some(ending) = responding.await {
             return ending;
         }
+    }
+}
+
+/// Polls the clocks if the node has just started, because it would otherwise reject TIME until its
+/// next periodic poll.
+///
+/// A silent peer delays the poll by a second, in which the client may give up. Its input is read
+/// meanwhile. If a command and the close were read together, that would count as a half-close, and
+/// the command would be executed late.
+async fn wait_for_clocks(session: &Session, stream: &mut WatchedStream, input: &mut InputBuffer) {
+    input.is_unauthenticated = session.must_authenticate();
+    tokio::select! {
+        biased;
+        () = session.shared.service.poll_clocks_if_unknown() => {}
+        never = read_ahead(stream, input) => match never {},
     }
 }
 

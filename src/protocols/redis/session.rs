@@ -202,9 +202,6 @@ impl LeaseIds for Session {
 impl Session {
     /// Creates the state of a new connection, and registers it for CLIENT LIST.
     pub(super) async fn new(shared: Arc<ListenerState>, peer: Peer) -> Self {
-        // A node that has just started would otherwise reject TIME until its next periodic poll.
-        Box::pin(shared.service.poll_clocks_if_unknown()).await;
-
         let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
         // `client` tracks disconnects and process pauses, after which a command may be obsolete.
         let client = Client::new(&shared.service.pauses, &peer.slot);
