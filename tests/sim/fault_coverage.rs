@@ -99,9 +99,14 @@ pub(crate) const REACHED: &[&str] = &[
     "a locked state read back",
 ];
 
-/// Rare in short runs: a node must be down until its peers have purged the entries that it needs,
-/// and a client must then watch at that node.
-const RARE: &str = "a watcher told of a gap";
+/// The events that only long runs have to reach.
+const RARE: [&str; 2] = [
+    // A node must be down until its peers have purged the entries that it needs, and a client must
+    // then watch at that node.
+    "a watcher told of a gap",
+    // Two deployments of one pipeline must be granted the same lock, the later with a lower build.
+    "an older build granted by an override",
+];
 
 #[derive(Default)]
 struct State {
@@ -225,7 +230,7 @@ impl Tally {
         let bit = |kind: &str| self.kinds.get(kind).is_some_and(|(_, triggered)| *triggered > 0);
         let idle = kinds.filter(|kind| !bit(kind)).map(|kind| format!("{kind} never bit"));
         let reached = |what: &&&str| !self.reached.contains_key(**what);
-        let expected = REACHED.iter().filter(|what| are_long || **what != RARE);
+        let expected = REACHED.iter().filter(|what| are_long || !RARE.contains(*what));
         let missed = expected.filter(reached).map(|what| format!("never: {what}"));
         idle.chain(missed).collect()
     }
