@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::{Machine, PendingThaw};
 use crate::must_exist::MustExist;
+use crate::state::builds::LatestBuild;
 use crate::state::history::{ArchiveRow, PastGrant};
-use crate::state::lock_table::{BuildSequence, LatestBuild, Lock, LockExtras};
+use crate::state::lock_table::{BuildSequence, Lock, LockExtras};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::system_records::Record;
 use crate::state::tombstone_index::LogKind;

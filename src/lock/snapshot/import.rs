@@ -13,9 +13,10 @@ use crate::snapshot::export::{
     InvalidSnapshotError, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue, Session,
     TombstoneChunk,
 };
+use crate::state::builds::LatestBuild;
 use crate::state::dedup::TombstoneLog;
 use crate::state::history::{ArchiveRow, EndedGrants, PastGrant};
-use crate::state::lock_table::{BuildSequence, LatestBuild};
+use crate::state::lock_table::BuildSequence;
 use crate::state::named_holder_table::HolderRow;
 use crate::state::quota_usage::QuotaItem;
 use crate::state::system_records::{Record, SystemRecords};

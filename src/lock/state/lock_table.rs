@@ -13,7 +13,7 @@ use core::ops::RangeBounds;
 use serde::{Deserialize, Serialize};
 
 use crate::collections::slab::{NO_SLOT, Slab, SlotId};
-use crate::state::build_index::BuildIndex;
+use crate::state::builds::{BuildIndex, LatestBuild, LockBuilds};
 use crate::state::holder_set::HolderSet;
 use crate::state::queue::Queue;
 use crate::types::command::Mode;
@@ -43,22 +43,6 @@ impl BuildSequence {
     pub(crate) fn new(name: &LockName, pipeline: Option<&Pipeline>) -> Self {
         Self { name: name.clone(), pipeline: pipeline.cloned() }
     }
-}
-
-/// The numbers of one [`BuildSequence`]: the latest granted build and the waiting ones.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LockBuilds {
-    pub(crate) newest: Option<LatestBuild>,
-    /// The build number and ticket of each waiting request that has one.
-    pub(crate) waiting: BTreeSet<(u64, u64)>,
-}
-
-/// The latest build number of a pipeline that was granted a lock. Persisted as a row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LatestBuild {
-    pub(crate) build: u64,
-    /// The end of its retention.
-    pub(crate) retained_until: LeaseTime,
 }
 
 /// The state of one lock: its holders, its queue and optional extras. A lock without any state is

@@ -28,8 +28,8 @@
 //! its row in [`dirty_rows`]. A missing mark does not affect the running node, but loses the change
 //! after a restart.
 
-pub(crate) mod build_index;
 pub(crate) mod build_owners;
+pub(crate) mod builds;
 pub(crate) mod chunked_log;
 pub(crate) mod deadline_heap;
 pub(crate) mod deadlines;

@@ -19,9 +19,9 @@ use oarlock_service::rpc::error::ServiceError;
 
 use super::arguments::is;
 use super::clients::peer_queries::query_handler;
+use super::clients::pop_queues::PopQueues;
 use super::clients::registry::{ClientInfo, ClientRegistry, RegisteredClient, RegistrationGuard};
 use super::clients::subscribe::{SubscriberCounts, Subscription};
-use super::dispatch::pop_queues::PopQueues;
 use super::parse::RawCommand;
 use super::plans::commands::{Context, LeaseIds};
 use super::reply::{Reply, RespVersion};

@@ -13,6 +13,7 @@
 //! - [`workload`]: the verification of the JWTs of CI jobs and pods.
 //! - [`access`]: the authenticated caller, and the authorization of its requests.
 //! - [`accounts`]: each identity's usage of shared resources, and its quotas.
+//! - `stored`: reads the identities' settings from the replicated state.
 //! - [`usage`]: the reports of that usage for operators.
 //!
 //! Both halves of the service use these modules. `gateway::callers` applies them to the requests of
@@ -21,5 +22,6 @@
 pub mod access;
 pub mod accounts;
 pub mod auth;
+pub(crate) mod stored;
 pub mod usage;
 pub mod workload;

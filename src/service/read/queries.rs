@@ -10,7 +10,6 @@ use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::system_records::Record;
 use tokio::time::{sleep, timeout};
 
-use crate::identity::auth::identity::{self, IdentitySettings};
 use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, read_in_chunks};
 use crate::replicator::Replicator;
 use crate::rpc::messages::{Query, ResponseBody, RpcResponse};
@@ -107,25 +106,6 @@ pub(crate) async fn wait_until_applied(is_applied: impl Fn() -> bool) {
 
     // A timeout is not an error: the change is committed either way.
     let _ = timeout(APPLY_WAIT_MAX, applied).await;
-}
-
-/// Returns all identities with stored settings in the local state, ordered by name.
-pub(crate) fn all_identities(replicator: &dyn Replicator) -> Vec<(String, IdentitySettings)> {
-    // Parse outside the lock, because no entry can be applied while it is held.
-    let records: Vec<_> = replicator.with_machine(|machine| {
-        let records = machine.cluster_records(identity::RECORDS);
-        records.map(|(key, record)| (key.clone(), record.value.clone())).collect()
-    });
-
-    let mut identities = Vec::new();
-    for (key, value) in &records {
-        if let Some(name) = key.as_str().strip_prefix(identity::RECORDS)
-            && let Some(settings) = IdentitySettings::decode(value.as_bytes())
-        {
-            identities.push((name.to_owned(), settings));
-        }
-    }
-    identities
 }
 
 /// Reads a system record from the local state.

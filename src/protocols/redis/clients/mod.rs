@@ -2,6 +2,7 @@
 //! from other nodes.
 
 pub(super) mod peer_queries;
+pub(super) mod pop_queues;
 pub(super) mod registry;
 pub(super) mod subscribe;
 mod topic;

@@ -1,7 +1,7 @@
 //! BLPOP, BRPOP, BLMOVE and BRPOPLPUSH, which block until a list has an item.
 //!
 //! A non-empty list is a held lock, so pushing to an empty list produces a grant event. That event
-//! wakes the first blocked client on each node (see [`pop_queues`](super::pop_queues)). Each of
+//! wakes the first blocked client on each node (see `clients::pop_queues`). Each of
 //! them retries its command, and one gets the item.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use oarlock_service::gateway::streams::recent_events::{FoundEvents, Interest, In
 use oarlock_service::rpc::error::ServiceError;
 use tokio::time::sleep;
 
-use super::pop_queues::QueuedPop;
+use crate::redis::clients::pop_queues::QueuedPop;
 use crate::redis::plans::plan::Plan;
 use crate::redis::reply::Reply;
 use crate::redis::session::Session;

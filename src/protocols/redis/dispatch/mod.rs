@@ -23,7 +23,6 @@ pub(super) mod compare_scripts;
 pub(super) mod connection_commands;
 pub(super) mod eval;
 pub(super) mod large_values;
-pub(super) mod pop_queues;
 pub(super) mod program;
 pub(super) mod rate_quota;
 pub(super) mod scan;

@@ -14,7 +14,8 @@ use crate::identity::auth::credential::{CERTIFICATE, Credential, Quotas, WORKLOA
 use crate::identity::auth::identity::{IdentityEdit, IdentitySettings, key_of};
 use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::identity::auth::permission::Permission;
-use crate::read::queries::{all_identities, record, wait_until_applied};
+use crate::identity::stored::all_identities;
+use crate::read::queries::{record, wait_until_applied};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{

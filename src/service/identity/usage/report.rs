@@ -17,7 +17,7 @@ use crate::identity::accounts::{MeterReading, Resource, share_left};
 use crate::identity::auth::credential::{Credential, Quotas};
 use crate::identity::auth::index::CredentialIndex;
 use crate::identity::auth::permission::{Action, Scope};
-use crate::read::queries::all_identities;
+use crate::identity::stored::all_identities;
 use crate::replicator::Replicator;
 
 /// The entry for everything that is charged to identities that no longer have a credential. The

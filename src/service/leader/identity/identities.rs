@@ -19,9 +19,9 @@ use crate::identity::auth::identity::{IdentityEdit, IdentitySettings, key_of};
 use crate::identity::auth::index::CredentialIndex;
 use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::identity::auth::permission::{Action, Scope};
+use crate::identity::stored::all_identities;
 use crate::leader::LeaderService;
 use crate::leader::identity::workload_rules::check_workloads;
-use crate::read::queries::all_identities;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     ChangeKind, CredentialError, CredentialResponse, IdentitiesRequest, IdentityChange,

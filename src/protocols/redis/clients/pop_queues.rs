@@ -22,7 +22,7 @@ struct Queues {
 }
 
 /// The place of one blocked command in the queues of its lists. Dropping it leaves the queues.
-pub(super) struct QueuedPop<'a> {
+pub(crate) struct QueuedPop<'a> {
     queues: &'a PopQueues,
     lists: BTreeSet<LockName>,
     ticket: u64,
@@ -31,7 +31,7 @@ pub(super) struct QueuedPop<'a> {
 
 impl PopQueues {
     /// Adds a command to the end of the queue of each of its lists.
-    pub(super) fn join(&self, lists: BTreeSet<LockName>) -> QueuedPop<'_> {
+    pub(crate) fn join(&self, lists: BTreeSet<LockName>) -> QueuedPop<'_> {
         let mut queues = self.lock();
         let ticket = queues.next_ticket;
         queues.next_ticket += 1;
@@ -50,7 +50,7 @@ impl PopQueues {
 
 impl QueuedPop<'_> {
     /// Returns the lists in whose queues this command is the first.
-    pub(super) fn watched_lists(&self) -> BTreeSet<LockName> {
+    pub(crate) fn watched_lists(&self) -> BTreeSet<LockName> {
         let queues = self.queues.lock();
         let mut watched = self.lists.clone();
         watched.retain(|list| {
@@ -61,7 +61,7 @@ impl QueuedPop<'_> {
     }
 
     /// Waits until this command has become the first in another queue.
-    pub(super) async fn promoted(&self) {
+    pub(crate) async fn promoted(&self) {
         self.promoted.notified().await;
     }
 }

@@ -1,13 +1,30 @@
-//! Orders the builds of all pipelines of one lock, so that an inspection does not scan them.
+//! The build numbers of a lock, and an index by which an inspection avoids scanning its pipelines.
 //!
 //! A client that sends a new pipeline with each build can give one lock 100,000 of them. The index
 //! is not stored: it is rebuilt as the rows are loaded.
 
 use alloc::collections::BTreeSet;
 
-use crate::state::lock_table::LockBuilds;
+use serde::{Deserialize, Serialize};
+
 use crate::types::ids::Pipeline;
 use crate::types::time::LeaseTime;
+
+/// The numbers of one pipeline on one lock: the latest granted build and the waiting ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LockBuilds {
+    pub(crate) newest: Option<LatestBuild>,
+    /// The build number and ticket of each waiting request that has one.
+    pub(crate) waiting: BTreeSet<(u64, u64)>,
+}
+
+/// The latest build number of a pipeline that was granted a lock. Persisted as a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LatestBuild {
+    pub(crate) build: u64,
+    /// The end of its retention.
+    pub(crate) retained_until: LeaseTime,
+}
 
 /// The granted and the waiting builds of a lock, with at most one entry of each for a pipeline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
