@@ -70,7 +70,7 @@ impl Grace {
                 self.queued(queued[0].lease_id, acquire);
             }
             (Operation::Attach { lease_id }, Outcome::Queued(queued)) if !queued.is_list() => {
-                self.attached(*lease_id)
+                self.attached(*lease_id);
             }
             (Operation::Detach { lease_id }, _) => {
                 self.waiters.entry(*lease_id).and_modify(|waiter| waiter.detach(now, u64::MAX));

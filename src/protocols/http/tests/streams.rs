@@ -101,10 +101,10 @@ async fn watch_reports_events_under_prefix_without_lease_ids() {
     let (lease, token) = node.acquire("/v1/locks/a/1").await;
     node.acquire("/v1/locks/b").await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let granted = events.expect("`granted` arrives").await;
+    let granted = events.expect("granted").await;
     assert_eq!(granted.data["token"], token);
     assert_eq!(granted.data["lock"], "a/1");
-    let released = events.expect("`released` arrives").await;
+    let released = events.expect("released").await;
     assert_eq!(released.id, released.data["revision"].as_u64());
     assert!(released.id > granted.id);
     for event in [granted, released] {
@@ -117,15 +117,15 @@ async fn watch_events_include_time_and_holder_name() {
     let node = Node::new();
     let mut events = node.watch("").await;
     let (lease, _) = node.acquire("/v1/locks/a").await;
-    let granted = events.expect("`granted` arrives").await.data;
+    let granted = events.expect("granted").await.data;
     assert_eq!(granted["at"], node.get("/v1/locks/a").await.ok()["holders"][0]["since"]);
     let request = r#"{"owner":"job 7","as":"release","ttl_ms":5000,"wait_ms":60000}"#;
     tokio::join!(node.post("/v1/locks/a", request), async {
-        assert_eq!(events.expect("`queued` arrives").await.data["owner"], "release (job 7)");
+        assert_eq!(events.expect("queued").await.data["owner"], "release (job 7)");
         node.delete(&format!("/v1/leases/{lease}")).await.ok();
     });
-    events.expect("`released` arrives").await;
-    events.expect("`granted` arrives").await;
+    events.expect("released").await;
+    events.expect("granted").await;
     assert_eq!(
         events.next().await.expect("the last event arrives").data["owner"],
         "release (job 7)"
@@ -158,13 +158,13 @@ async fn watch_resumes_after_last_event_id() {
     let node = Node::new();
     let mut events = node.watch("").await;
     node.acquire("/v1/locks/a").await;
-    let first = events.expect("`granted` arrives").await.id;
+    let first = events.expect("granted").await.id;
     drop(events);
     node.acquire("/v1/locks/b").await;
     let mut events = node.stream("GET", "/v1/watch?from_revision=1", "", first).await;
-    assert_eq!(events.expect("`granted` arrives").await.data["lock"], "b");
+    assert_eq!(events.expect("granted").await.data["lock"], "b");
     let mut events = node.watch("?from_revision=1").await;
-    assert_eq!(events.expect("`granted` arrives").await.data["lock"], "a");
+    assert_eq!(events.expect("granted").await.data["lock"], "a");
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,7 +188,7 @@ async fn idle_watch_on_busy_node_gets_keep_alives_with_resume_revision() {
     let mut events = node.stream("GET", "/v1/watch?prefix=quiet/&from_revision=1", "", last).await;
     assert_eq!(events.status, StatusCode::OK);
     node.acquire("/v1/locks/quiet/one").await;
-    assert_eq!(events.expect("`granted` arrives").await.data["lock"], "quiet/one");
+    assert_eq!(events.expect("granted").await.data["lock"], "quiet/one");
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,19 +199,19 @@ async fn watch_reports_overrides_and_enclosing_freezes() {
         let freeze = format!(r#"{{"name":"{name}","owner":"anna","for_ms":7200000}}"#);
         node.post("/v1/freezes", &freeze).await.ok();
     }
-    assert_eq!(events.expect("`frozen` arrives").await.data["lock"], "/");
-    assert_eq!(events.expect("`frozen` arrives").await.data["lock"], "prod/");
+    assert_eq!(events.expect("frozen").await.data["lock"], "/");
+    assert_eq!(events.expect("frozen").await.data["lock"], "prod/");
     let urgent = r#"{"owner":"ben","ttl_ms":60000,"override":"INC-42"}"#;
     node.post("/v1/locks/prod/api", urgent).await.ok();
-    let granted = events.expect("`granted` arrives").await.data;
+    let granted = events.expect("granted").await.data;
     assert_eq!((&granted["how"], &granted["reason"]), (&"override".into(), &"INC-42".into()));
     let pretends = r#"{"owner":"eve","ttl_ms":60000,"metadata":{"oarlock.override":"x"}}"#;
     node.post("/v1/freezes/lift", r#"{"name":"/","reason":"x"}"#).await.ok();
     node.post("/v1/freezes/lift", r#"{"name":"prod/","reason":"x"}"#).await.ok();
     node.post("/v1/locks/prod/api2", pretends).await.ok();
-    events.expect("`thawed` arrives").await;
-    events.expect("`thawed` arrives").await;
-    assert_eq!(events.expect("`granted` arrives").await.data["how"], Value::Null);
+    events.expect("thawed").await;
+    events.expect("thawed").await;
+    assert_eq!(events.expect("granted").await.data["how"], Value::Null);
 }
 
 fn small() -> Node {
@@ -228,7 +228,7 @@ async fn watch_from_evicted_revision_gets_410_with_oldest_revision() {
     let problem = response.expect_error(410, "revision-gone");
     let oldest = problem["oldest_revision"].as_u64().expect("`oldest_revision` is a number");
     let mut events = node.watch(&format!("?from_revision={oldest}")).await;
-    assert_eq!(events.expect("`granted` arrives").await.id, Some(oldest));
+    assert_eq!(events.expect("granted").await.id, Some(oldest));
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,7 +239,7 @@ async fn quiet_watch_resumes_with_missed_event_after_burst_of_other_prefix() {
         node.acquire(&format!("/v1/locks/noisy/{lock}")).await;
     }
     let mut events = node.watch("?prefix=quiet/&from_revision=1").await;
-    assert_eq!(events.expect("`granted` arrives").await.data["lock"], "quiet/one");
+    assert_eq!(events.expect("granted").await.data["lock"], "quiet/one");
     node.get("/v1/watch?prefix=noisy/&from_revision=1").await.expect_error(410, "revision-gone");
 }
 
@@ -250,8 +250,8 @@ async fn slow_watcher_gets_gap_event_and_continues() {
     for lock in 0..9 {
         node.acquire(&format!("/v1/locks/{lock}")).await;
     }
-    let oldest = events.expect("`gap` arrives").await.data["oldest_revision"].as_u64();
-    assert_eq!(events.expect("`granted` arrives").await.id, oldest);
+    let oldest = events.expect("gap").await.data["oldest_revision"].as_u64();
+    assert_eq!(events.expect("granted").await.id, oldest);
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,12 +268,12 @@ async fn watch_reports_reason_for_closing() {
     let node = Node::new();
     let mut events = node.watch("").await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    assert_eq!(events.expect("`end` arrives").await.data["why"], "no leader is known");
+    assert_eq!(events.expect("end").await.data["why"], "no leader is known");
     assert!(events.next().await.is_none());
     let node = Node::new();
     let mut events = node.watch("").await;
     node.service.drain();
-    assert_eq!(events.expect("`end` arrives").await.data["why"], "this node is shutting down");
+    assert_eq!(events.expect("end").await.data["why"], "this node is shutting down");
 }
 
 #[tokio::test(start_paused = true)]
@@ -296,10 +296,10 @@ async fn quiet_watch_gets_current_revision_before_node_stops() {
 async fn hold_closes_with_reason_when_node_loses_quorum() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    events.expect("`granted` arrives").await;
+    events.expect("granted").await;
     let began = tokio::time::Instant::now();
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    assert_eq!(events.expect("`end` arrives").await.data["why"], "no leader is known");
+    assert_eq!(events.expect("end").await.data["why"], "no leader is known");
     assert!(events.next().await.is_none(), "the stream has ended");
     // The stream survives a normal election, but must not stay open much longer than that.
     let after = began.elapsed();
@@ -310,7 +310,7 @@ async fn hold_closes_with_reason_when_node_loses_quorum() {
 async fn hold_survives_election() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    events.expect("`granted` arrives").await;
+    events.expect("granted").await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     // The test replicator keeps the lease clock running. A real cluster stops it without a leader.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -371,12 +371,12 @@ async fn wait_stream_sends_queued_then_granted() {
     let node = Node::new();
     let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut events = node.wait("a").await;
-    let queued = events.expect("`queued` arrives").await.data;
+    let queued = events.expect("queued").await.data;
     assert_eq!((&queued["position"], &queued["why"]["cause"]), (&1.into(), &"held".into()));
     assert_eq!(queued["why"]["holders"][0]["owner"], "me");
     assert!(!queued.to_string().contains(&lease), "{queued}");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    assert_eq!(events.expect("`granted` arrives").await.data["owner"], "you");
+    assert_eq!(events.expect("granted").await.data["owner"], "you");
     assert!(events.next().await.is_none());
 }
 
@@ -387,20 +387,16 @@ async fn waiter_leaves_queue_with_lease_id_from_queued_event() {
     let body =
         format!(r#"{{"owner":"you","ttl_ms":30000,"wait_ms":600000,"request_id":"{REQUEST}"}}"#);
     let mut events = node.stream("POST", "/v1/locks/a", &body, None).await;
-    let lease = events.expect("`queued` arrives").await.data["lease_id"]
+    let lease = events.expect("queued").await.data["lease_id"]
         .as_str()
         .expect("`lease_id` is a string")
         .to_owned();
     assert_ne!(lease, held);
     let mut retry = node.stream("POST", "/v1/locks/a", &body, None).await;
-    assert_eq!(
-        retry.expect("the request is queued").await.data["lease_id"],
-        lease,
-        "a repeat keeps the place"
-    );
+    assert_eq!(retry.expect("queued").await.data["lease_id"], lease, "a repeat keeps the place");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     for mut events in [events, retry] {
-        assert_eq!(events.expect("`refused` arrives").await.data["how"], "released");
+        assert_eq!(events.expect("refused").await.data["how"], "released");
     }
     assert_eq!(node.holders("a"), 1);
 }
@@ -411,7 +407,7 @@ async fn rejected_wait_stream_sends_problem_document() {
     node.acquire("/v1/locks/a").await;
     let body = r#"{"owner":"you","ttl_ms":30000}"#;
     let mut events = node.stream("POST", "/v1/locks/a", body, None).await;
-    let problem = events.expect("`refused` arrives").await.data;
+    let problem = events.expect("refused").await.data;
     assert_eq!((&problem["type"], &problem["why"]["cause"]), (&"lock-held".into(), &"held".into()));
 }
 
@@ -419,7 +415,7 @@ async fn rejected_wait_stream_sends_problem_document() {
 async fn hold_is_renewed_while_connected_and_expires_after_disconnect() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    let granted = events.expect("`granted` arrives").await.data;
+    let granted = events.expect("granted").await.data;
     assert!(granted["note"].as_str().expect("a string").contains("reject older fencing tokens"));
     for _ in 0..20 {
         assert_eq!(events.frame().await.as_deref(), Some(": ping\n\n"));
@@ -434,17 +430,17 @@ async fn hold_is_renewed_while_connected_and_expires_after_disconnect() {
 async fn reconnect_with_same_request_id_resumes_hold() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    let first = events.expect("`granted` arrives").await.data;
+    let first = events.expect("granted").await.data;
     drop(events);
     tokio::time::sleep(Duration::from_millis(2_800)).await;
     let mut events = node.hold("a").await;
-    assert_eq!(events.expect("`granted` arrives").await.data["token"], first["token"]);
+    assert_eq!(events.expect("granted").await.data["token"], first["token"]);
     for _ in 0..6 {
         assert_eq!(events.frame().await.as_deref(), Some(": ping\n\n"));
     }
     let token = &first["token"];
     node.delete(&format!("/v1/locks/a?token={token}&reason=runner+died")).await.ok();
-    let lost = events.expect("`lost` arrives").await.data;
+    let lost = events.expect("lost").await.data;
     assert_eq!((&lost["how"], &lost["reason"]), (&"forced".into(), &"runner died".into()));
 }
 
@@ -452,10 +448,10 @@ async fn reconnect_with_same_request_id_resumes_hold() {
 async fn hold_reports_new_waiter_once() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    events.expect("`granted` arrives").await;
+    events.expect("granted").await;
     let mut waits = node.wait("a").await;
-    waits.expect("the request is queued").await;
-    let wanted = events.expect("`wanted` arrives").await.data;
+    waits.expect("queued").await;
+    let wanted = events.expect("wanted").await.data;
     assert_eq!((&wanted["waiting"], &wanted["wanted_by"]["owner"]), (&1.into(), &"you".into()));
     assert_eq!(events.frame().await.as_deref(), Some(": ping\n\n"), "nothing has changed");
 }
@@ -471,12 +467,10 @@ async fn wait_estimate_is_within_factor_two_for_steady_hold_times() {
     let (lease, _) = node.acquire("/v1/locks/a").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut events = node.wait("a").await;
-    let estimate =
-        events.expect("`queued` arrives").await.data["estimate_ms"].as_u64().expect("a number");
+    let estimate = events.expect("queued").await.data["estimate_ms"].as_u64().expect("a number");
     tokio::time::sleep(Duration::from_millis(2_950)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let waited =
-        events.expect("`granted` arrives").await.data["waited_ms"].as_u64().expect("a number");
+    let waited = events.expect("granted").await.data["waited_ms"].as_u64().expect("a number");
     assert!(estimate <= waited * 2 && waited <= estimate * 2, "{estimate} for {waited}");
     assert!(node.get("/metrics").await.text.contains("oarlock_wait_estimate_ratio_count 1"));
 }
@@ -487,13 +481,13 @@ async fn multi_lock_stream_reports_position_in_each_queue() {
     let (first, _) = node.acquire("/v1/locks/a").await;
     let (second, _) = node.acquire("/v1/locks/b").await;
     let mut before = node.wait("b").await;
-    before.expect("the request is queued").await;
+    before.expect("queued").await;
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":600000,"locks":[{"name":"a"},{"name":"b"}],
         "request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a112"}"#;
     let mut events = node.stream("POST", "/v1/locks", body, None).await;
     let mut positions = Vec::new();
     for _ in 0..2 {
-        let event = events.expect("`queued` arrives").await.data;
+        let event = events.expect("queued").await.data;
         positions.push((event["lock"].to_string(), event["position"].to_string()));
     }
     positions.sort();
@@ -501,12 +495,12 @@ async fn multi_lock_stream_reports_position_in_each_queue() {
     assert_eq!(positions, expected);
     // A retry gets the same positions, under the lease ids of the original request.
     let mut retry = node.stream("POST", "/v1/locks", body, None).await;
-    retry.expect("the request is queued").await;
-    retry.expect("the request is queued").await;
+    retry.expect("queued").await;
+    retry.expect("queued").await;
     node.delete(&format!("/v1/leases/{first}")).await.ok();
     node.delete(&format!("/v1/leases/{second}")).await.ok();
     let lease =
-        before.expect("a grant").await.data["lease_id"].as_str().expect("a string").to_owned();
+        before.expect("granted").await.data["lease_id"].as_str().expect("a string").to_owned();
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     for mut stream in [events, retry] {
         let granted = loop {
@@ -594,7 +588,7 @@ async fn reconnect(node: &Node, last: Option<&str>) -> StatusCode {
 async fn browser_reconnect_after_final_hold_event_gets_204() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    events.expect("`granted` arrives").await;
+    events.expect("granted").await;
     node.delete("/v1/locks/a?all=true&lock_delay_ms=0").await.ok();
     let lost = last_frame(&mut events).await;
     assert!(lost.starts_with("id: last\nevent: lost\n"), "{lost}");
@@ -612,7 +606,7 @@ async fn browser_reconnect_after_final_hold_event_gets_204() {
 async fn browser_may_resume_hold_after_node_shutdown() {
     let node = Node::new();
     let mut events = node.hold("a").await;
-    events.expect("`granted` arrives").await;
+    events.expect("granted").await;
     node.service.drain();
     let end = last_frame(&mut events).await;
     assert!(end.starts_with("event: end\n"), "{end}");
@@ -627,7 +621,7 @@ async fn browser_may_resume_wait_after_node_shutdown() {
     node.acquire("/v1/locks/a").await;
     let path = format!("/v1/hold/a?owner=me&wait_ms=60000&request_id={REQUEST}");
     let mut events = node.stream("GET", &path, "", None).await;
-    events.expect("`queued` arrives").await;
+    events.expect("queued").await;
     node.service.drain();
     let rejected = last_frame(&mut events).await;
     assert!(rejected.starts_with("event: refused\n") && rejected.contains("503"), "{rejected}");
@@ -645,10 +639,10 @@ async fn last_frame(events: &mut Events) -> String {
 async fn watch_from_future_revision_restarts_with_gap() {
     let node = Node::new();
     let mut events = node.stream("GET", "/v1/watch", "", Some(5_000_000)).await;
-    let gap = events.expect("`gap` arrives").await;
+    let gap = events.expect("gap").await;
     assert_eq!(gap.data["oldest_revision"], 1, "{}", gap.data);
     node.acquire("/v1/locks/a").await;
-    events.expect("`granted` arrives").await;
+    events.expect("granted").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -656,15 +650,15 @@ async fn waiter_removal_is_reported_to_waiter_and_watchers() {
     let node = Node::new();
     node.acquire("/v1/locks/a").await;
     let mut waiter = node.wait("a").await;
-    waiter.expect("the request is queued").await;
+    waiter.expect("queued").await;
     let mut watcher = node.watch("").await;
     let inspected = node.get("/v1/locks/a").await.ok();
     let id = inspected["waiter_ids"][0].as_str().expect("the waiter id is a string");
     node.delete(&format!("/v1/locks/a?waiter={id}&reason=stuck")).await.ok();
 
-    let refused = waiter.expect("`refused` arrives").await.data;
+    let refused = waiter.expect("refused").await.data;
     assert_eq!(refused["type"], "waiter-removed");
-    let left = watcher.expect("`left-queue` arrives").await.data;
+    let left = watcher.expect("left-queue").await.data;
     assert_eq!(left["owner"], "you");
     for event in [refused, left] {
         assert_eq!(event["how"], "forced");
@@ -680,7 +674,7 @@ async fn watch_reports_result_of_failed_work() {
         [("a", "failed", false, "released"), ("b", "stopped", true, "changed")]
     {
         let (lease_id, _) = node.acquire(&format!("/v1/locks/{lock}")).await;
-        assert!(events.expect("`granted` arrives").await.data["result"].is_null());
+        assert!(events.expect("granted").await.data["result"].is_null());
         node.fail(&json!({ "lease_id": lease_id }), result, keep).await;
         assert_eq!(events.expect(kind).await.data["result"], result);
     }
