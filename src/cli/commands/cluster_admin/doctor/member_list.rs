@@ -108,13 +108,18 @@ fn compare(config: &Config, members: &[Member]) -> Finding {
     {
         problems.push(format!("node {lowest_id} is no member, but a restore would need it"));
     }
-    // A running node has its id from its data directory, which a restore empties.
-    if config.members.iter().all(|member| member.id != config.node_id) {
-        problems.push(format!("it lacks this host's `node_id`, {}", config.node_id));
+
+    if !problems.is_empty() {
+        return warn(format!("`members` is out of date: {}", problems.join("; ")), UPDATE_ADVICE);
     }
 
-    if problems.is_empty() {
-        return pass(format!("`members` has the addresses of all {} members", members.len()));
+    // A running node has its id from its data directory, which a restore empties.
+    if config.members.iter().all(|member| member.id != config.node_id) {
+        return warn(
+            format!("`node_id` is {}, which is not in `members`", config.node_id),
+            "set `node_id` to the ID that this host has in `oarlock members list`, or it cannot \
+             take part in a restore",
+        );
     }
-    warn(format!("`members` is out of date: {}", problems.join("; ")), UPDATE_ADVICE)
+    pass(format!("`members` has the addresses of all {} members", members.len()))
 }
