@@ -112,6 +112,9 @@ impl TlsConfig {
         Ok(tls_config)
     }
 
+    /// Warns of listeners that other hosts can reach without TLS or without credentials. `self.api`
+    /// is the certificate of all three client listeners, and `self.peers` that of the peer
+    /// listener.
     fn warn_of_unprotected_listeners(&self, config: &Config) {
         for (setting, address) in [
             ("api_address", &config.api_address),

@@ -27,6 +27,8 @@ impl SameUserListener {
 }
 
 impl Acceptor for SameUserListener {
+    /// Returns the next peer connection from a trusted local user, with its remote address. Other
+    /// connections are dropped: without TLS, any user of this host could otherwise act as a node.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         async move {
             let local_address = self.listener.local_addr()?;

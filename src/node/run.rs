@@ -41,6 +41,9 @@ pub fn run_on_host(
     Box::pin(start_and_serve(params, first_start, on_start))
 }
 
+/// Starts a node, and serves clients until it stops. `on_start` runs once the node has started.
+/// After a restart, the client sockets may listen only when the node is ready; see
+/// `spawn_listening`.
 async fn start_and_serve(
     params: StartParams,
     first_start: FirstStart,

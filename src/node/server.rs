@@ -269,6 +269,7 @@ fn spawn_service_tasks(
     service.fetch_keys_with(Box::new(|document| Box::pin(issuer_documents::download(document))));
 
     let task_service = Arc::clone(service);
+    // This polls the clocks of the voters, which only Redis clients and JWTs need.
     tasks.spawn(async move { task_service.watch_clocks(serves_redis).await });
     let task_service = Arc::clone(service);
     tasks.spawn(async move { task_service.watch_credential_expiry().await });
@@ -327,6 +328,7 @@ async fn until_stopped(
     ))
 }
 
+/// Creates the replicator, through which the service proposes commands and reads the state.
 fn replicator(
     params: &StartParams,
     raft: &RaftHandle,
@@ -363,6 +365,7 @@ async fn open_state(
     let opening = blocking(move || Snapshots::open_in(directory?, cluster_id, last_purged));
     let snapshots = Arc::new(opening.await.map_err(context("open the snapshots"))?);
     let incarnations = store.incarnations.clone();
+    // Until this call, the peer listener accepts only bootstrap connections.
     peer_check::register_disk(&store.log, Arc::clone(&snapshots), local, incarnations);
 
     let host = Arc::clone(host);
@@ -374,6 +377,7 @@ async fn open_state(
     loading.await.map_err(context("load the state"))
 }
 
+/// Creates the Raft instance on the log and the state machine. `settings::run` starts it later.
 async fn build_raft(
     params: &StartParams,
     peers: &Arc<Peers>,
@@ -404,6 +408,7 @@ fn audit(
     machine: &MachineHandle,
     metrics: &Arc<Metrics>,
 ) -> io::Result<Arc<Audit>> {
+    // An empty path disables the audit log.
     if config.audit_file.as_os_str().is_empty() {
         return Ok(Audit::off(Arc::clone(metrics)));
     }

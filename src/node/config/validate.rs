@@ -99,6 +99,8 @@ fn is_host_name(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
 }
 
+/// Reports TLS settings that lack a setting they depend on, or that are not file paths. An empty
+/// value means that a setting is unset.
 fn certificates(config: &Config, problems: &mut Vec<String>) {
     for (setting, path, other_setting, other_path) in [
         ("tls_cert", &config.tls_cert, "tls_key", &config.tls_key),
@@ -169,6 +171,8 @@ fn cluster_name(config: &Config, problems: &mut Vec<String>) {
     }
 }
 
+/// Reports invalid or duplicate ids and addresses, of this node and in `members`. This node need
+/// not be listed, because it may be joining an existing cluster.
 fn members(config: &Config, problems: &mut Vec<String>) {
     if config.members.is_empty() {
         problems.push(
@@ -228,6 +232,7 @@ fn advertised(config: &Config, problems: &mut Vec<String>) {
     }
 }
 
+/// Reports heartbeat and election timeouts that would make elections needless, contested or slow.
 fn timing(config: &Config, problems: &mut Vec<String>) {
     let heartbeat = config.heartbeat_interval_ms;
     let min = config.election_timeout_min_ms;

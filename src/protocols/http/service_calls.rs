@@ -139,6 +139,8 @@ impl App {
             abort_delay = None;
             self.until_waiter_is_queued(&waiter).await;
         }
+        // `has_closed` is false if the network lost the connection. That client may be on its way
+        // to another node, so it keeps its full grace period.
         if self.client.has_closed() {
             self.service.report_client_closed(waiter.lease_id).await;
         }

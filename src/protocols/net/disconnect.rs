@@ -221,6 +221,8 @@ impl WatchedStream {
 }
 
 impl AsyncRead for WatchedStream {
+    /// Reads input, and records how it ends: with a half-close, after which the client still reads
+    /// the response, or with a disconnect, which cancels its requests.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -239,6 +241,7 @@ impl AsyncRead for WatchedStream {
             // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
                 // A process that exits with unread data resets its connection.
+                // Any other error means that the network lost the client, which may reconnect.
                 if error.kind() != io::ErrorKind::ConnectionReset {
                     self.client.0.is_lost.store(true, Ordering::Release);
                 }

@@ -92,6 +92,9 @@ pub fn serve(
     Box::pin(accept_connections(acceptor, protocol, limits, stop))
 }
 
+/// Serves each connection in its own task until `stop` completes, and then gives the open ones
+/// `limits.stop_grace` to finish. A periodic sweep closes the idle connections whose credential has
+/// ended, or that exceed a quota.
 async fn accept_connections(
     mut acceptor: Box<dyn Acceptor>,
     protocol: Arc<dyn Protocol>,

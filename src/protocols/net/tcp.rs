@@ -107,6 +107,8 @@ impl NewConnection for TcpConnection {
         self.stream.local_addr().ok()
     }
 
+    /// Sets the socket options and, on a TLS listener, performs the handshake. Returns `None` if
+    /// the handshake fails or times out, and the connection is then dropped.
     fn open<'a>(
         self: Box<Self>,
         protocol: &'a dyn Protocol,

@@ -163,6 +163,8 @@ impl TimeoutStream {
 }
 
 impl AsyncRead for TimeoutStream {
+    /// Reads input, and fails with `TimedOut` if the client is idle or sends a request head too
+    /// slowly.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -180,6 +180,8 @@ async fn handle(
     let is_get = request.method() == Method::GET;
     let mut response = respond(api, request).await;
 
+    // This is the case if the node is stopping, the connection is over the limit, or its credential
+    // is revoked. Only an error response pays for the lookup of the credential.
     if is_last_response(&api.app, !response.status().is_success()) {
         announce_close(&mut response);
     }

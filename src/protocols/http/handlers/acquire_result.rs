@@ -36,6 +36,8 @@ pub(crate) struct AcquireContext {
 }
 
 impl AcquireContext {
+    /// Copies what the response needs out of a command, before proposing consumes it. `locks` is
+    /// empty for a single lock, because a rejection names that lock itself.
     pub(crate) fn of(command: &Command) -> Self {
         let CommandInfo { claims, holder, takes_over, .. } = CommandInfo::of(command);
         let locks = if claims.len() > 1 {
@@ -151,6 +153,7 @@ async fn acquire_error(
     if !matches!(rejection, Rejection::LockHeld(_)) {
         return error;
     }
+    // List the requested locks that are frozen or kept: the rejection describes only one lock.
     let error = error.with_frozen_or_kept(context.frozen_or_kept(app, &contention.name));
 
     // Tell the client if only the last holder's minimum hold time keeps the lock closed.

@@ -91,9 +91,11 @@ pub(crate) async fn many(
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
+    // This comes first, because a named holder rewrites the `owner` and `ttl_ms` of the request.
     let holder = holder_fields::holder(app, &options, fields)?;
 
     let acquire = acquire_many(app, request, idempotency_key).await?;
+    // The named holder and `once` are options too, so without options there is nothing to add.
     if options == wire::Terms::default() {
         return Ok(acquire.into());
     }

@@ -25,6 +25,7 @@ pub(crate) async fn acquire(app: &App, lock: LockName, body: &[u8]) -> Result<Ve
     for error in dry_run.permission_errors {
         described.push(wire::Obstacle::new("forbidden", error.to_string()));
     }
+    // A caller that may neither acquire nor inspect the lock gets no state.
     if let Some((view, obstacles)) = dry_run.state {
         for obstacle in obstacles {
             described.push(describe(app, &view, obstacle).await);
@@ -36,12 +37,14 @@ pub(crate) async fn acquire(app: &App, lock: LockName, body: &[u8]) -> Result<Ve
     Ok(encode(&wire::DryRun::new(lock.to_string(), described)))
 }
 
+/// Converts one reason why an acquire would not be granted to its wire form.
 async fn describe(app: &App, lock: &LockView, obstacle: Obstacle) -> wire::Obstacle {
     match obstacle {
         Obstacle::Rejected(rejection) => {
             Box::pin(app.rejection_error(&rejection, lock.now)).await.as_obstacle()
         }
         Obstacle::Unavailable => {
+            // A freeze is an obstacle of its own, so it is not repeated here.
             let explanation = app.explain_ignoring_freezes(&contention::of_view(lock), lock.now);
             let kind = match explanation.cause {
                 Cause::LockDelay => "lock-delay",

@@ -53,6 +53,7 @@ pub(crate) async fn report(mut request: ApiRequest) -> Result<Response, ApiError
     let reason = Reason::new(&params.reason)?;
 
     let app = &request.app;
+    // Apply the rate quota as for a release: it can reject only a report of unknown leases.
     app.count_upkeep(UpkeepTarget::Leases(&lease_ids)).await?;
     let report = ReportFailure {
         lease_ids,

@@ -145,6 +145,7 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     app.service.continue_work(&app.request, RpcRequest::Propose(acquire.clone())).await?;
     let permit = app.service.stream_permit(app.caller())?;
 
+    // `grace_ms` is also the TTL, so the lease outlasts a failed renewal.
     let interval = Duration::from_millis(grace_ms / 3).min(sse::PING_INTERVAL);
     let state = HoldState::Waiting(Wait::one(app, acquire), interval);
     let encode = if is_plain_text { HoldEvent::into_lines } else { HoldEvent::into_event };
@@ -231,6 +232,9 @@ impl HoldState {
 }
 
 impl HoldEvent {
+    /// Encodes the event as a server-sent event. A client that reconnects with `FINAL_EVENT_ID`
+    /// gets a 204, so that it does not acquire the lock again. A renewal, even a failed one, is
+    /// only a keep-alive unless it reports new waiters.
     fn into_event(self) -> Bytes {
         match self {
             Self::Queued(event) => {

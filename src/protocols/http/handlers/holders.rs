@@ -21,10 +21,13 @@ use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, translate};
 use crate::net::http::json_response;
 
+/// `POST /v1/holders/renew` renews a named holder, and can set its TTL. With `lock`, it fails
+/// unless the holder has that lock.
 pub(crate) async fn renew(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::RenewHolderRequest = request.json().await?;
     let app = &request.app;
     let holder = holder_fields::holder_id(app.caller(), &params.holder)?;
+    // Apply the rate quota, which never rejects the renewal of a holder that exists.
     app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
     let ttl = holder_fields::holder_ttl(params.ttl_ms)?;

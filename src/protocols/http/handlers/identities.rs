@@ -188,6 +188,9 @@ pub(super) fn action_of(kind: ChangeKind) -> &'static str {
     }
 }
 
+/// `GET /v1/usage` reports the usage of the identities that the caller may see, and of the shared
+/// limits. Each node counts connections and rates itself; `unreachable` lists those that did not
+/// report.
 pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     let (report, unreachable) = request.app.service.usage(request.app.caller()).await;

@@ -313,6 +313,7 @@ pub(crate) async fn fence(mut request: ApiRequest) -> Result<Response, ApiError>
     let lock = name::checked(&params.name)?;
     let response = request.app.call_leader(typed::fence(lock.clone(), Token(params.token))).await?;
 
+    // The hint is optional, because the caller may lack the permission to inspect the lock.
     let Some(grant) = response.body else {
         let hint = match latest_token(&request.app, lock).await {
             Some(latest) => format!("; the latest fencing token is {latest}"),

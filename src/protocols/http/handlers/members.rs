@@ -90,6 +90,7 @@ fn node_id(request: &ApiRequest) -> Result<NodeId, ApiError> {
     id.map_err(|_| ApiError::bad_request("a node ID must be a number"))
 }
 
+/// Sends a membership change to the leader, and converts its rejection to an API error.
 async fn change(app: &App, request: MembershipRequest) -> Result<(), ApiError> {
     let replacement = match request {
         MembershipRequest::Replace { old, new } => Some((old, new)),

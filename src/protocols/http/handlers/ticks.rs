@@ -29,6 +29,8 @@ pub(crate) fn schedule(app: &App, acquire: &mut Acquire, once: wire::Once) -> Re
     let can_record_tick = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive)
         && !acquire.is_any()
         && acquire.take_over().is_none();
+    // Unlike `is_at_level`, this leaves the decision to the leader if this node has applied nothing
+    // yet.
     if can_record_tick && !app.service.is_below_level(LEVEL_OF_HOLDER_RULES) {
         let wall_ms = start_time(once, app.service.wall_ms());
         acquire.extras_mut().job_start = Some(JobStart { period, wall_ms });
@@ -93,6 +95,7 @@ impl ScheduledJob {
         }
 
         // Clients of earlier releases record no tick, and use a minimum hold time instead.
+        // That time either closes the lock after the run, or belongs to a run that still holds it.
         let is_run = match contention.closed_until {
             Some(until) => is_in_min_hold && self.is_in_cooldown(app, until.ms_since(now)).await,
             None => {

@@ -205,6 +205,8 @@ pub(crate) async fn init(mut request: ApiRequest) -> Result<Response, ApiError> 
         ));
     }
 
+    // These users can read the node's files anyway. This also rejects a local proxy of another user
+    // that adds no headers, which `is_local` cannot detect.
     if !is_of_own_user(&request.app, request.peer().cloned()).await {
         return Err(problems::FORBIDDEN.error(
             "only root and the user that runs this node can create the first access token; run \
@@ -291,6 +293,7 @@ pub(crate) async fn revoke(mut request: ApiRequest) -> Result<Response, ApiError
 }
 
 impl From<CredentialError> for ApiError {
+    /// Converts a rejected change of credentials, identities or issuers to an API error.
     fn from(error: CredentialError) -> Self {
         match error {
             CredentialError::Exists => problems::TOKEN_EXISTS

@@ -210,6 +210,8 @@ impl ApiError {
 }
 
 impl From<ServiceError> for ApiError {
+    /// Maps a service error to its problem type. `outcome_unknown` tells the client that the
+    /// request may still take effect, and `and_close` closes the connection after the response.
     fn from(error: ServiceError) -> Self {
         let detail = error.to_string();
         let recovery = Recovery::of(&error);
@@ -247,6 +249,7 @@ impl From<ServiceError> for ApiError {
 }
 
 impl IntoResponse for ApiError {
+    /// Encodes the error as `application/problem+json`, with the headers that it implies.
     fn into_response(self) -> Response {
         let ErrorParts { problem, sends_retry_after, closes_connection } = *self.0;
         let status = StatusCode::from_u16(problem.problem.status)
@@ -265,6 +268,8 @@ impl IntoResponse for ApiError {
         }
 
         // `add_feature_level` completes the document, because the service is not available here.
+        // It adds the feature level, by which a client tells an old cluster from an invalid
+        // request.
         if problem.needs_feature_level() {
             response.extensions_mut().insert(problem);
         }

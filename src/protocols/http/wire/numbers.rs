@@ -118,6 +118,8 @@ impl<'a> Tokens<'a> {
 impl<'a> Iterator for Tokens<'a> {
     type Item = Token<'a>;
 
+    /// Returns the next object key or number literal with its byte offset, and skips all other
+    /// JSON. `take` advances to the first byte that matches, and returns the text before it.
     fn next(&mut self) -> Option<Token<'a>> {
         loop {
             // Skip to the next string or number. There is none at the end of the document.

@@ -137,6 +137,8 @@ pub(crate) fn waiter(waiter: &WaiterView) -> wire::Waiter {
     }
 }
 
+/// Converts a lock to its wire form at lease time `now`. `why` and `staleness_ms` are left for the
+/// caller to set.
 pub(crate) fn lock(view: &LockView, now: LeaseTime) -> wire::Lock {
     // `waiting_ms` was measured at the last log entry. A cluster without deadlines appends no
     // entries, so add the time since then.
@@ -182,6 +184,7 @@ pub(crate) fn session(info: &SessionInfo, now: LeaseTime) -> wire::Session {
     }
 }
 
+/// Converts this node's view of the cluster to its wire form.
 pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
     let status = &state.status;
     wire::Cluster {
