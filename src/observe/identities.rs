@@ -19,6 +19,7 @@ pub(crate) struct IdentityMetrics {
 }
 
 impl IdentityMetrics {
+    /// Registers the metrics for each identity's usage of the resources that all identities share.
     pub(crate) fn new(r: &mut Registry) -> Self {
         Self {
             used: family(

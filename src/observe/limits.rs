@@ -37,6 +37,7 @@ pub(crate) struct LimitMetrics {
 }
 
 impl LimitMetrics {
+    /// Registers the metrics for alarms, limits, and the expiry of credentials and certificates.
     pub(crate) fn new(r: &mut Registry) -> Self {
         Self {
             stoppages: family(
@@ -108,6 +109,7 @@ impl LimitMetrics {
     pub(crate) fn update_and_encode<T>(&self, state: &NodeState, encode: impl FnOnce() -> T) -> T {
         let clients = self.clients_left_s.lock().unwrap_or_else(PoisonError::into_inner);
 
+        // Clearing removes the series of alarms that have ended. `replace` does the same below.
         self.stoppages.clear();
         for stoppage in &state.stoppages {
             self.stoppages.get_or_create(&[("reason", stoppage.label())]).set(1);

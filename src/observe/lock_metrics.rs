@@ -92,7 +92,8 @@ pub fn descriptions() -> Vec<MetricDescription> {
 struct LockCollector(LockSummaries);
 
 impl Collector for LockCollector {
-    /// The encoder escapes the lock names in the labels.
+    /// Writes the metrics of each lock, and whether the list of locks is truncated. A lock without
+    /// a value for a gauge gets no series. The encoder escapes the lock names in the labels.
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let LockSummaries { locks, is_truncated } = &self.0;
         for LockGauge { name, help, value } in GAUGES {

@@ -85,6 +85,7 @@ struct ProtocolMetrics {
 }
 
 impl ProtocolMetrics {
+    /// Registers the metrics that count and time the requests of HTTP and Redis clients.
     fn new(r: &mut Registry) -> Self {
         Self {
             requests: family(

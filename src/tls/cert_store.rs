@@ -217,7 +217,8 @@ pub struct Changes {
 
 impl Changes {
     /// Returns a future that completes when the leaf certificate of `chain` expires or is revoked.
-    /// Returns `None` if its validity cannot be parsed.
+    /// Returns `None` if its validity cannot be parsed, in which case the connection must be
+    /// rejected.
     pub fn over(
         mut self,
         chain: Vec<CertificateDer<'static>>,

@@ -261,6 +261,8 @@ pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<VerifyRep
 }
 
 /// Checks the hash of a line, and that the line follows `previous`.
+///
+/// `previous` is `None` for the first line of a file that is verified without its predecessor.
 fn verify_line(previous: Option<&Head>, line: &str) -> Result<ParsedLine, String> {
     let line = line.strip_suffix('\n').ok_or("the record is truncated")?;
     let parsed = Head::parse_line(line)?;

@@ -115,6 +115,7 @@ impl AuditFile {
         };
 
         let records = vec![AuditRecord::began()];
+        // If the file is ahead of `applied`, the `began` line must not move its index back.
         let index = applied.max(last_index);
         match self.write(&[Batch { index, wall_ms: None, missing, records }]) {
             Ok(_) => {}
@@ -267,6 +268,9 @@ fn read_sidecar(sidecar: &mut File) -> io::Result<Option<Head>> {
 }
 
 /// Reads the head from the last complete line, and truncates any incomplete line after it.
+///
+/// The head is the number and hash of that line, from which the hash chain continues. After `None`,
+/// the caller keeps its current head, so that the chain spans a rotation.
 fn recover_head(file: &mut File, path: &Path) -> io::Result<Option<Head>> {
     // The tail must have room for one complete line and an incomplete one after it.
     let length = file.metadata()?.len();

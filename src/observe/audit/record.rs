@@ -318,6 +318,8 @@ pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<AuditRecord>) {
 }
 
 /// Describes a rejection, or an effect of a command that its events do not show.
+///
+/// Returns `None` if the command needs no audit line of its own.
 fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
     if let Outcome::Rejected(rejection) = outcome {
         return rejected(command, labels::rejection(rejection));

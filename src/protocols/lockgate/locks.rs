@@ -156,7 +156,8 @@ impl LockgateLocks<'_> {
             lease = self.service.send(self.request, typed::lease(lease_id)).await?;
         }
 
-        // A handle names both a lease and its lock, and is invalid if they do not match.
+        // A handle names both a lease and its lock, and is invalid if they do not match. A lease
+        // that is not held has no grant to compare, and is left to the state machine.
         if matches!(&lease.body, LeaseView::Held(grant) if grant.name != *name) {
             return Ok(Err(Rejection::LeaseUnknown));
         }

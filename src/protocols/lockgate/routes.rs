@@ -62,6 +62,8 @@ impl Lockgate {
         Self { service, prefixes: &["/werf"] }
     }
 
+    /// Serves one HTTP request of a lockgate or werf client. `auth` is the result of checking its
+    /// credentials.
     async fn respond(&self, auth: AuthResult, http: HttpRequest) -> Response {
         let path = http.uri().path();
         let Some(route) = parse_route(path) else { return not_found(path) };
@@ -147,6 +149,7 @@ impl Lockgate {
         };
 
         let locks = LockgateLocks { service: &self.service, request };
+        // An invalid name is reported like a failed acquire. Only a malformed body is an `Err`.
         let result = match prefixed_name(prefix, &lock_name) {
             Ok(name) => locks.acquire(name, owner, is_shared).await,
             Err(error) => Err(error),
@@ -202,6 +205,8 @@ impl HttpProtocol for Lockgate {
     }
 }
 
+/// Returns the endpoint that a path selects, or `None`, which becomes a 404. The namespace, or
+/// werf's client id, becomes part of the prefix of the lock names.
 fn parse_route(path: &str) -> Option<LockgateRoute> {
     // Skip empty segments: a base URL that ends in a slash produces a double slash.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();

@@ -147,6 +147,7 @@ async fn serve(
     let mut parser = Parser::default();
     let mut input = InputBuffer::default();
     let mut out = Vec::new();
+    // If the node has not yet compared its wall clock with those of its peers, it does so first.
     Box::pin(wait_for_clocks(session, stream, &mut input)).await;
     loop {
         // A stopping node closes the connection as soon as it is at rest, which means that closing
@@ -237,7 +238,8 @@ async fn respond(
         let has_executed_all = requests.as_slice().is_empty();
 
         // Clients match replies to commands by their order. The protocol error is therefore sent
-        // only after a reply to every command, or the client would take it for a missing one.
+        // only after a reply to every command, or the client would take it for a missing one. A
+        // session is interrupted if a reply was withheld, so that one is missing too.
         if let Some(protocol_error) = &protocol_error
             && has_executed_all
             && !session.is_interrupted()

@@ -58,6 +58,8 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<usize> {
 
 /// Matches one byte against a character class, which starts after its `[`. Returns the class's
 /// length including `]`. A class without `]` extends to the end of the pattern.
+///
+/// Returns `None` if the byte does not match.
 fn match_class(class: &[u8], byte: u8) -> Option<usize> {
     let is_inverted = class.first() == Some(&b'^');
     let mut index = usize::from(is_inverted);

@@ -59,6 +59,8 @@ impl From<BodyError> for TerraformError {
 }
 
 impl From<ServiceError> for TerraformError {
+    /// Maps a service error to an HTTP status, with a header that tells the client whether to
+    /// authenticate or to retry.
     fn from(error: ServiceError) -> Self {
         let status = match error {
             ServiceError::NoLeader

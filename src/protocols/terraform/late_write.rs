@@ -36,7 +36,8 @@ struct StateVersion {
 }
 
 impl LateWrite<'_> {
-    /// Stores the state, unless the lock has ended or the stored state is newer.
+    /// Stores the state of a client that has disconnected, unless the lock has ended or the stored
+    /// state is newer. Terraform may have repeated the request elsewhere, and written again since.
     pub(super) async fn store(
         &self,
         backend: &Backend<'_>,
@@ -45,6 +46,7 @@ impl LateWrite<'_> {
         // The disconnect has cancelled the original request.
         let request = backend.request.detached();
         let backend = backend.with_request(&request);
+        // The serial is the number by which Terraform orders the versions of a state.
         let serial = serial_of(work, self.state.clone()).await?;
 
         let mut attempts = 1;
@@ -54,8 +56,8 @@ impl LateWrite<'_> {
             let stored_serial = stored_serial(&backend, work).await?;
             let is_stored_newer = match (stored_serial, serial) {
                 (Some(stored), Some(own)) if stored != own => stored > own,
-                // The serials do not tell. A state that was stored before the lock was acquired is
-                // certainly older.
+                // The serials do not tell, but fencing tokens increase. A state that was stored
+                // before the lock was acquired is certainly older; any other counts as newer.
                 _ => state_token > lock_token,
             };
             if is_stored_newer {

@@ -212,7 +212,8 @@ async fn write(
     let id = lock_id(uri);
     let caller = &backend.request.caller;
 
-    // Check first, so that a write that would be rejected is not compressed.
+    // Check the lock first, so that a write that would be rejected is not compressed. The commit
+    // checks it again.
     if let Err(error) = backend.check_write(id.as_deref(), writer).await {
         // A write with a lock id was counted like a renewal, without a charge to the rate quota.
         // Without this charge, a retry loop would not appear in the usage.
@@ -225,6 +226,7 @@ async fn write(
     }
 
     // The lock's holder has already changed the infrastructure, and must be able to record that.
+    // Only a write without a lock is therefore rejected at the CPU quota.
     let pool = &backend.service.work;
     let work = match id {
         Some(_) => pool.start_over_quota(caller, None),

@@ -136,6 +136,7 @@ impl Backend<'_> {
             self.require_force()?;
         }
 
+        // `change` runs the closure on the current state of the lock, and commits its `changes`.
         let result = service.change(request, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 // An unlock is idempotent, so that a retry succeeds.
@@ -275,6 +276,9 @@ impl Backend<'_> {
     }
 
     /// Writes a state, if [`Self::writer`] allows it. A rejected write leaves no chunks behind.
+    ///
+    /// With a lock `id`, the caller must hold the lock under that id. Without one, the lock must be
+    /// free, and `anonymous` is recorded as the owner of the state.
     pub(super) async fn write(
         &self,
         id: Option<&str>,
@@ -289,7 +293,8 @@ impl Backend<'_> {
         // One transaction replaces the state, makes its chunks permanent, and deletes the old ones.
         let commit = |keys: &KeySnapshot, changes: &mut BTreeMap<LockName, Mutation>| {
             let writer = self.writer(keys, id, anonymous)?;
-            // A late write may replace only the version that it was compared with.
+            // A late write, whose client has disconnected, may replace only the version that it was
+            // compared with.
             if let Replaces::Version(token) = replaces
                 && token != token_of(view(keys, state))
             {

@@ -58,12 +58,13 @@ impl TrackerLocks<'_> {
     pub(super) async fn unlock(&self, id: &str) -> Result<(), TrackerError> {
         // Scripts unlock as they exit and may not wait for the response. The request names its lock
         // by id, so it continues after a disconnect.
+        // `continue_with` lets even a caller whose JWT has expired release its own lock.
         let service = self.service;
         let request = &self.continue_with(id).await?.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
 
         // The rate quota always allows the unlock if this node's state has the lock. That state may
-        // lag, so the result is then confirmed with the leader.
+        // lag, so `confirm` checks a match with the leader, and otherwise searches there.
         let local = locks.scan_for_id(id, ReadFreshness::Any).await?;
         request.caller.count_upkeep(|| local.is_some())?;
         let Some((name, _)) = locks.confirm(id, local).await? else {

@@ -93,6 +93,8 @@ impl Tracker {
         Self { service, wall_ms }
     }
 
+    /// Serves one request of the Tracker-compatible REST API. `auth` is the result of checking its
+    /// credentials.
     async fn respond(&self, auth: AuthResult, http: HttpRequest) -> Result<Response, TrackerError> {
         let (parts, body) = http.into_parts();
         let route = parse_route(&parts.method, parts.uri.path())?;

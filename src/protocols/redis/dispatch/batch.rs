@@ -155,8 +155,8 @@ impl Session {
     /// Executes the commands and appends their replies to `out`. Stops early after QUIT, and when
     /// the shutdown has rejected a command.
     ///
-    /// It also stops when the replies must be sent, and leaves the other commands in `requests`. That is
-    /// the case when the replies have become large, and before a command that may block.
+    /// It also stops when the replies must be sent, and leaves the other commands in `requests`.
+    /// That is the case when the replies have become large, and before a command that may block.
     pub(crate) async fn execute(
         &mut self,
         requests: &mut smallvec::IntoIter<[RawCommand; 1]>,
@@ -270,6 +270,8 @@ impl Session {
             return Route::Unplanned;
         }
         let context = self.context();
+        // A known release or renewal script also has a plan. Recognizing it adds it to the script
+        // cache, which an unauthenticated client must not fill.
         let plan = if let Some(plan) = table::plan(&context, request) {
             plan
         } else if !self.must_authenticate()

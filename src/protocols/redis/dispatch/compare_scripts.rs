@@ -31,7 +31,8 @@ pub(crate) fn plan(
         return None;
     };
 
-    // A script is examined when it enters this node's cache.
+    // A script is examined when it enters this node's cache. An unknown digest or an oversized
+    // source is left to the ordinary path of EVAL.
     let cached = if is(command, "EVALSHA") {
         scripts.get(std::str::from_utf8(script).ok()?)?
     } else if is(command, "EVAL") && script.len() <= script::SOURCE_BYTES_MAX {

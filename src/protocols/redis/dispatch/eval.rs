@@ -94,6 +94,8 @@ pub(crate) async fn call(
     // An exceeded quota is no error yet, because the script may only renew or release locks.
     let quota = check_quota();
 
+    // `reject` returns the script's own error, such as NOSCRIPT, even over the quota, until a
+    // separate budget is used up. The client may need that error to load its renewal script.
     let eval = match prepared {
         Ok(eval) => eval,
         Err(error_reply) => return Some(Err(reject(session, error_reply, &quota))),
@@ -187,6 +189,9 @@ fn lock_name_of(digest: &str) -> Option<LockName> {
 }
 
 /// Looks up the sources of scripts in this node's cache, and the rest in the cluster with one read.
+///
+/// The result has one entry for each digest, which is `None` if the script is unknown, or is not
+/// cached and the caller may not read it.
 async fn find_sources(
     session: &Session,
     digests: &[Bytes],
@@ -347,7 +352,8 @@ fn unknown_in_script(request: &[Bytes]) -> Reply {
 
 /// Handles the subcommands of SCRIPT.
 async fn script(session: &Session, name: &[u8], arguments: &[Bytes]) -> CommandResult {
-    // A client that gets NOSCRIPT for its renewal script must be able to load it.
+    // A client that gets NOSCRIPT for its renewal script must be able to load it. Over the rate
+    // quota, LOAD therefore draws on a separate, limited budget.
     if let Err(over_quota) = session.request.caller.count_request() {
         let is_load = arguments.first().is_some_and(|subcommand| is(subcommand, "LOAD"));
         if !is_load {

@@ -98,6 +98,8 @@ async fn write(session: &Session, request: &[Bytes], value_index: usize) -> Comm
     let service = &session.shared.service;
     service.permit(&session.request.caller, Action::Acquire, Scope::Name(key.as_str()))?;
     let snapshot = service.read_keys(&session.request, [key.clone()].into()).await?;
+    // These are dry runs on throwaway overlays: the first tests the condition, and the second
+    // builds the reply for its failure.
     let would_succeed = matches!(KeyOverlay::new(&snapshot).apply(&ops), Ok(Ok(_)));
     if !would_succeed && let Ok(reply) = reply_kind.run(&ops, &mut KeyOverlay::new(&snapshot)) {
         return Ok(reply);
@@ -255,6 +257,9 @@ pub(crate) async fn value(session: &Session, key: &LockName) -> Reply {
 }
 
 /// Makes one attempt to read the value. Returns `None` if the chunks no longer match the reference.
+///
+/// That happens if another client overwrites the key between the two reads. The caller then
+/// retries.
 async fn try_read_value(session: &Session, key: &LockName) -> Result<Option<Reply>, Reply> {
     let views = read(session, [key]).await?;
     let Some(value_ref) = LargeValueRef::of(views.get(key)) else {

@@ -244,7 +244,8 @@ struct Execution<'a> {
     searches: Mutex<Searches>,
 }
 
-/// Runs a program on these keys. `quota` is the result of the caller's quota checks.
+/// Runs a script or transaction, given as `run`, and commits its writes. `names` are the keys that
+/// it declares, and `quota` is the result of the caller's quota checks.
 pub(crate) async fn run(
     session: &Session,
     kind: ProgramKind,
@@ -295,6 +296,10 @@ impl Execution<'_> {
     }
 
     /// Runs the program on one snapshot of its keys, and returns what to commit or to read next.
+    ///
+    /// A program is a script or a transaction. After `Reads`, this is called again with a
+    /// linearizable snapshot that includes those keys, even if the list is empty. `check_quota`
+    /// fails exactly if the caller is over a quota.
     async fn decide(&self, mut keys: Arc<KeySnapshot>) -> Result<TxnDecision<Reply>, ServiceError> {
         // Above a quota, only upkeep may run: a program that renews or releases locks. The first
         // run only *probes* for that on the local state. Approximate TTLs are enough, and cost the
@@ -303,6 +308,7 @@ impl Execution<'_> {
         if is_probe {
             Arc::make_mut(&mut keys).age = ReadFreshness::Leader;
         }
+        // Results of KEYS from an earlier run are invalid if another script has written the guard.
         self.searches().discard_if_outdated(&keys);
 
         let Completed { reply, mut writes, has_read_ttl } = loop {

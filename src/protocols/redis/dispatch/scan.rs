@@ -146,7 +146,8 @@ pub(crate) async fn matching<T: Send + 'static>(
         }
     };
 
-    // The CPU quota is checked once for a whole search, and not for each page.
+    // This is one page of a search. The CPU quota is checked once for the whole search, so the work
+    // is charged here, but never rejected.
     let pool = &session.shared.service.work;
     pool.start_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
 }
@@ -209,6 +210,7 @@ struct ScanArguments<'a> {
 }
 
 impl<'a> ScanArguments<'a> {
+    /// Parses `cursor [MATCH pattern] [COUNT count] [TYPE type]`, the arguments of SCAN.
     fn parse(cursor: &[u8], options: &'a [Bytes]) -> Result<Self, Reply> {
         let Ok(cursor) = std::str::from_utf8(cursor).unwrap_or_default().parse() else {
             return Err(Reply::error("ERR invalid cursor"));

@@ -157,6 +157,9 @@ impl Searches {
     ///
     /// No commit can check that KEYS has missed no key. Scripts that call it therefore all
     /// overwrite one guard key, so that of two concurrent ones, one conflicts and runs again.
+    ///
+    /// After `Some`, the caller reads the guard and runs the script again. After `None`, it
+    /// commits.
     pub(crate) fn add_guard(
         &mut self,
         context: &Context<'_>,

@@ -225,7 +225,8 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
 
         // As in Redis, an error reply of one command does not stop the others.
         let reply = command.run(attempt)?;
-        // Redis would have accepted this command, so the client expects no partial result.
+        // `Rejected` is an error that Redis would not return, such as at a size limit. The client
+        // expects no partial result, so the whole transaction writes nothing.
         if matches!(reply, Reply::Rejected(_)) {
             return Err(Interruption::Aborted(Abort::Rejected(reply)));
         }

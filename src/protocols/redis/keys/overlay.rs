@@ -208,6 +208,8 @@ impl<'a> KeyOverlay<'a> {
 
     /// Merges `next` with the key's earlier mutation, if any. `new_state` is the state after
     /// `next`, and `was_held` is true if the key existed just before it.
+    ///
+    /// A script may change a key many times, but its commit has only one mutation for each key.
     fn merged(
         &self,
         name: &LockName,

@@ -151,6 +151,9 @@ impl Operation {
 }
 
 /// Pops an item from one list, pushes it to another, and replies with the item.
+///
+/// `template` creates the destination if it is absent. Errors for the client are `Ok` replies;
+/// `Err` means that a key must be read before the command can run.
 fn move_item(
     from_side: ListSide,
     to_side: ListSide,
@@ -197,6 +200,7 @@ fn intersect(
     template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
+    // The plan always names a destination, so this does not return.
     let Some((destination, sources)) = names.split_first() else { return Ok(Reply::Nil) };
 
     let mut intersection: Option<Scores> = None;

@@ -40,6 +40,9 @@ pub(super) fn copy(lua: &Lua, list: &Table) -> mlua::Result<Table> {
 }
 
 /// Converts the arguments of `redis.call` to a command, or returns an error reply.
+///
+/// `Reply::Rejected` is an error that Redis would not return. It aborts the script, which then
+/// writes nothing.
 pub(super) fn command(
     lua: &Lua,
     values: &MultiValue,

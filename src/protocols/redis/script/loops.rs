@@ -16,7 +16,8 @@ pub(super) fn with_integer_counters(source: &[u8]) -> Vec<u8> {
     let mut copied_until = 0;
 
     for (index, token) in tokens.iter().enumerate() {
-        // In the malformed `for for = = 1, 2`, both keywords would rewrite the same expression.
+        // A numeric loop starts with `for NAME =`, which needs two more tokens. NAME must not be
+        // `for`: in the malformed `for for = = 1, 2`, both would rewrite the same expression.
         let [variable, equals, header @ ..] = &tokens[index + 1..] else { break };
         let is_numeric_loop =
             token.text == b"for" && variable.text != b"for" && equals.text == b"=";
@@ -24,7 +25,8 @@ pub(super) fn with_integer_counters(source: &[u8]) -> Vec<u8> {
             continue;
         }
 
-        // The type of the limit has no effect on that of the counter.
+        // The type of the limit has no effect on that of the counter, and an integer literal needs
+        // no conversion.
         let mut rest = header;
         for part in ["start", "limit", "step"] {
             // A malformed header is left for the compiler to reject.

@@ -201,6 +201,8 @@ struct MatchState<'a> {
 
 impl MatchState<'_> {
     /// Matches the items at an offset. Recurses only where the match may have to backtrack.
+    ///
+    /// Returns the end of the match, or `None` if the items do not match there.
     fn match_items(&mut self, mut items: &[Item], mut at: usize, depth: usize) -> MatchResult {
         // Scripts choose the pattern, and must not be able to overflow the stack.
         if depth == DEPTH_MAX {

@@ -47,7 +47,8 @@ pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// `string.find(text, pattern, start, is_plain)`
+/// Implements `string.find(text, pattern, start, is_plain)`, and charges its work to the script's
+/// budget. Returns the first and last position of the match, followed by its captures.
 fn find(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let text = call.string(1)?.as_bytes();
     let pattern = call.string(2)?.as_bytes();

@@ -89,6 +89,7 @@ impl StructureOp {
             }
         };
 
+        // The command changes only this decoded copy, so an error leaves the key unchanged.
         let reply = match self.run(&mut structure, arguments) {
             Ok(reply) => reply,
             // As in Redis, an error in the arguments takes precedence over WRONGTYPE.

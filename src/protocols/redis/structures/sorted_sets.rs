@@ -112,7 +112,8 @@ impl ZaddOptions {
     }
 }
 
-/// `ZADD key [flag ...] score member [score member ...]`
+/// `ZADD key [flag ...] score member [score member ...]`. Replies with the number of new members,
+/// which with CH includes those whose score has changed.
 pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     let (options, pairs) = ZaddOptions::parse(arguments)?;
 
