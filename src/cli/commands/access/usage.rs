@@ -44,6 +44,7 @@ pub(crate) struct UsageArgs {
     identity: Option<String>,
 }
 
+/// Shows how much of the shared resources each identity uses, or only the one that is named.
 pub(crate) async fn usage(globals: &GlobalArgs, args: UsageArgs) -> Result<(), CliError> {
     // A 404 means that the node does not have this endpoint at all.
     let mut usage = globals.client().usage().await.map_err(|error| match error {

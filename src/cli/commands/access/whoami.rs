@@ -39,6 +39,7 @@ pub(crate) async fn whoami(globals: &GlobalArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Describes the caller's identity, holder name, permissions and usage.
 fn text(WhoAmIReport { credential, holder }: &WhoAmIReport) -> String {
     let holder_sentence = format!("`oarlock lock` uses the holder name {}.", escape_line(holder));
     // A caller has no name only in a cluster without access control. The holder name is independent

@@ -211,9 +211,11 @@ impl StateSummary {
     }
 }
 
+/// Describes the state in a backup or in a node's data directory.
 #[expect(clippy::disallowed_methods, reason = "an age for display")]
 fn describe_state(summary: &Summary, written_at: Option<SystemTime>) -> String {
     let Summary { cluster_id, term, applied_index, locks, token_ceiling, .. } = summary;
+    // These are unknown for a backup of a newer release, whose contents this one cannot read.
     let (Some(locks), Some(token_ceiling)) = (locks, token_ceiling) else {
         return format!("state of cluster {cluster_id:032x} at entry {applied_index}\n");
     };

@@ -15,6 +15,7 @@ pub(super) struct MemberList {
     pub(super) silent: Vec<u64>,
 }
 
+/// Renders the members as a table for a terminal.
 pub(super) fn draw(list: &MemberList, screen: &Screen) -> String {
     let rows = list.members.iter().map(|member| {
         let lag = match member.lag_entries {

@@ -86,6 +86,7 @@ pub(crate) enum MembersCommand {
     },
 }
 
+/// Runs a subcommand of `oarlock members`. `add` only creates the join token for a new node.
 pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result<(), CliError> {
     let client = globals.client();
     match command {
@@ -120,6 +121,7 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
     Ok(())
 }
 
+/// Prints the members, with a note if the list may be stale.
 async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
     let mut members = members_from_leader(globals, client).await?;
 

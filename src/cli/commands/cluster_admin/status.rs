@@ -298,7 +298,9 @@ fn state_cell(status: &Status, member: &Member) -> Cell {
 
 /// Builds the error for when no node returned a status.
 fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
-    // One foreign response must not hide that the other nodes are down.
+    // A foreign response comes from something other than a node. The endpoint may be wrong, but its
+    // node may also be down behind a proxy. One such response must not hide that the other nodes
+    // are down, so it counts as a configuration error only if all responses are foreign.
     let are_all_foreign = failures.iter().all(|(_, error)| error.is_foreign_response());
     let configuration_error = failures.iter().find(|(_, error)| {
         if error.is_foreign_response() { are_all_foreign } else { !error.is_unresponsive() }
@@ -344,6 +346,7 @@ fn headline(cluster: &Cluster) -> String {
     format!("{leader}, term {}, applied {}", cluster.term, cluster.applied_index)
 }
 
+/// Formats the status as plain text: a headline, one line for each member, and then the warnings.
 fn text(status: &Status) -> String {
     let members = &status.cluster.members;
     let mut text = headline(&status.cluster) + "\n";

@@ -167,6 +167,8 @@ struct ConnectionPool {
 }
 
 impl ApiServer {
+    /// Creates a client for `--kube-url`, or else for the cluster of this pod. It does not connect
+    /// yet.
     pub(super) fn new(args: KubernetesArgs) -> Result<Self, CliError> {
         let Some(url) = args.url.or_else(in_cluster_url) else {
             return Err(CliError::usage(
@@ -233,6 +235,7 @@ impl ApiServer {
         parse_response(head.status, &body)
     }
 
+    /// Builds a request to the Kubernetes API, with the bearer token if the URL uses TLS.
     async fn build_request(
         &self,
         method: Method,

@@ -128,6 +128,8 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
     let is_persistent = false;
     let request = args.into_request(is_persistent)?;
+    // A name that is left here is an inherited one. `None` means that there is no grant to join,
+    // and the locks are then acquired without the name.
     let joined = match holder_name {
         Some(name) => join(globals, &client, name, request.clone()).await?,
         None => None,
@@ -262,6 +264,9 @@ async fn acquire_leases(
             never = keep_alive(client, session_id) => match never {},
         };
 
+        // Only a grant that cannot be used gets past the `match`. A late grant is one that was
+        // already lost when it arrived. It is requested again under a new id, which must not
+        // replace an id that the user has chosen (`!has_new_id`).
         let retry_flags = format!(
             "--request-id {}{owner_flag}",
             request.request_id.as_deref().unwrap_or_default()
@@ -280,10 +285,13 @@ async fn acquire_leases(
             WaitEnd::Failed(failure) if has_new_id && failure.error.is_late_grant() => {
                 (Vec::new(), failure.error)
             }
+            // The lock may have been granted, and only a retry with the same id finds out.
             WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
                 return Err(with_retry_advice(failure.error, &retry_flags));
             }
             WaitEnd::Failed(failure) => {
+                // The delay of a discarded grant may be what blocks this attempt, so the error must
+                // not suggest that another client has the lock.
                 let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
                 return Err(late_grant.map_or_else(|| request.to_error(failure), CliError::from));
             }
@@ -291,6 +299,8 @@ async fn acquire_leases(
             WaitEnd::Interrupted(error) => return Err(CliError { signal: None, ..error }),
         };
 
+        // This releases the leases. It ends the loop with `error`, unless the grant was late and
+        // there is time for another attempt.
         client.discard_grant(&unused_leases, error, wait_until).await?;
         had_late_grant = true;
         request.request_id = Some(request_id());

@@ -69,6 +69,7 @@ fn waiter_id(input: &str) -> Result<WaiterId, String> {
     text::value(input).to_lowercase().parse::<WaiterId>().map_err(|error| error.0)
 }
 
+/// Revokes the grants of other clients or, with `--waiter`, removes one waiter from the queue.
 pub(crate) async fn force_release(
     globals: &GlobalArgs,
     args: ForceReleaseArgs,

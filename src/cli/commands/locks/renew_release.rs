@@ -179,6 +179,7 @@ pub(crate) async fn renew(globals: &GlobalArgs, args: RenewArgs) -> Result<(), C
             globals.show(&holder, describe_renewed);
         }
         Subject::Lock(name) => {
+            // A lock name without a holder name identifies no lease, so it only gets advice.
             let for_reservation = format!("oarlock lock {} --for TIME", quoted(&name));
             return Err(not_a_lease_id(&client, &name, &for_reservation).await);
         }
@@ -315,6 +316,7 @@ pub(super) async fn show_released(
             let _ = writeln!(text, "  {}", escape_line(&line));
         }
     } else if result.released.is_empty() && name.is_none() {
+        // Without a lock name, there is nothing to inspect, so only a general hint is possible.
         text.push_str(KEPT_LOCK_HINT);
     } else if result.running > 0
         && let Some(name) = name

@@ -50,6 +50,7 @@ pub(crate) struct SessionIdArgs {
     session_id: String,
 }
 
+/// Opens, renews, shows or closes a session, which is one TTL for many leases.
 pub(crate) async fn session(globals: &GlobalArgs, args: SessionCommand) -> Result<(), CliError> {
     let client = globals.client();
     match args {

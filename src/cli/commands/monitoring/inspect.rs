@@ -35,6 +35,7 @@ pub(crate) async fn inspect(globals: &GlobalArgs, args: InspectArgs) -> Result<(
     Ok(())
 }
 
+/// Formats the state, the holders, the waiters and the value of a lock for `oarlock inspect`.
 fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
     let lock = &inspected.lock;
     let mut text = format!("{}  {}\n", lock.lock, state_lines(inspected, clock).join("\n  "));

@@ -36,6 +36,7 @@ pub(crate) struct WatchArgs {
     count: Option<u64>,
 }
 
+/// Prints the events under a prefix, until a signal or until `--count` events are printed.
 pub(crate) async fn run(globals: &GlobalArgs, args: WatchArgs) -> Result<(), CliError> {
     let client = globals.client();
     let mut events = client.watch(&args.prefix, args.from_revision);
@@ -57,6 +58,7 @@ pub(crate) async fn run(globals: &GlobalArgs, args: WatchArgs) -> Result<(), Cli
             Err(ClientError::Refused(problem))
                 if has_started && problem.kind == "revision-gone" =>
             {
+                // Resume at the oldest event that the node has, and tell the reader of the gap.
                 events = client.watch(&args.prefix, problem.oldest_revision);
                 let data = json!({ "oldest_revision": problem.oldest_revision });
                 StreamEvent { kind: "gap".to_owned(), revision: None, data }

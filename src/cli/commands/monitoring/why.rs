@@ -113,6 +113,8 @@ impl WhyArgs {
     }
 }
 
+/// Explains what would block a request for the locks, without acquiring them. Exits with 1 if the
+/// request would not be granted now.
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
     // With --ci, the request gets the same build number and pipeline as that of `oarlock run`.
     let WhyArgs { names, mode, options, .. } = &mut args;
@@ -238,6 +240,7 @@ fn format_report(report: &MultiLockReport) -> String {
     format!("{details}{free_count} of {} free; the request needs {needed}\n", locks.len())
 }
 
+/// Formats the dry run of one lock, with one line for each obstacle.
 fn format_result(result: &DryRun) -> String {
     if result.would_get {
         return format!("{} is free for this request\n", result.lock);

@@ -335,6 +335,7 @@ fn find_in_path(name: &str) -> Option<PathBuf> {
     file.canonicalize().ok()
 }
 
+/// Returns the text that lists the nodes of the ready cluster, and some commands to try.
 fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
     let mut text =
         format!("A cluster of {} is ready. Data and logs: {}\n\n", nodes.len(), dir.display());

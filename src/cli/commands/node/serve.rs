@@ -246,6 +246,7 @@ fn require_test_environment() -> Result<(), CliError> {
     Ok(())
 }
 
+/// Sends the log of this process to stderr, with the configured level and format.
 fn log_to_stderr(config: &Config) -> Result<(), CliError> {
     // openraft and sled are muted unless `log_level` names them, or asks for debugging output.
     // openraft logs an error for each message that arrives during shutdown, and sled for each write

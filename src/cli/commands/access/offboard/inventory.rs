@@ -89,6 +89,7 @@ impl Inventory {
         }
     }
 
+    /// Removes the waiters, locks, scheduled freezes and freezes that the inventory lists.
     pub(super) async fn remove(&self, client: &Client, reason: &str) -> Result<(), ClientError> {
         // Waiters go first. They would otherwise be granted the lock once its holders and freezes
         // are gone, and start their work.

@@ -74,6 +74,8 @@ fn parse_reason(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Removes a team: the locks, values and freezes under its prefixes, and the identities that have
+/// no purpose elsewhere. Without `--yes`, it only shows a preview.
 pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result<(), CliError> {
     let client = globals.client();
     let scope = Scope::new(&args.prefixes);

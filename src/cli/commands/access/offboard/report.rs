@@ -98,6 +98,8 @@ impl Items {
     /// Adds the records that are left to expire. The API does not show tick records, but they are
     /// the only other reason for which an unused lock is listed.
     pub(super) fn add_expiring(&mut self, inventory: &Inventory) {
+        // The freeze of a running command is not lifted, because it protects that command's work. A
+        // blocked freeze has the same name as such a freeze, and no request lifts it alone.
         for freeze in &inventory.running_freezes {
             self.add(ItemKind::RunningFreezes, &freeze.name, 1);
         }
@@ -114,6 +116,8 @@ impl Items {
                 self.add(ItemKind::LockDelays, &lock.lock, 1);
             }
 
+            // A tick is one scheduled run of a job. A closed lock is in a lock-delay or a minimum
+            // hold time, which also explains why it is listed.
             let is_used = lock.held || lock.queue_length > 0 || lock.value.is_some();
             if inspected.newest_build.is_some() {
                 self.add(ItemKind::BuildNumbers, &lock.lock, 1);
@@ -160,6 +164,7 @@ impl Items {
     }
 }
 
+/// Formats what offboarding has removed and left or, in a dry run, what it would.
 pub(super) fn text(report: &OffboardReport) -> String {
     let OffboardReport { dry_run, prefixes, revoked_identities, kept_identities, removed, left } =
         report;

@@ -110,6 +110,7 @@ fn is_loopback(host: &str) -> bool {
     LOOPBACK_HOSTS.contains(&host)
 }
 
+/// Returns the names and key usages of a node's certificate, which serves both clients and peers.
 fn certificate_params(
     id: u64,
     cluster_name: &str,

@@ -140,6 +140,8 @@ impl Parser<'_> {
         text.to_owned()
     }
 
+    /// Parses one table `[issuer.NAME]`. `reject` records an error and parsing continues, so that
+    /// one run reports all errors.
     fn issuer(
         &mut self,
         key: &Spanned<impl AsRef<str>>,
@@ -232,6 +234,8 @@ impl Parser<'_> {
         patterns
     }
 
+    /// Parses one table `[identity.NAME]`, whose quotas override `defaults`. After `reject` has
+    /// recorded an error, the result is never used, and may be incomplete.
     fn identity(
         &mut self,
         key: &Spanned<impl AsRef<str>>,

@@ -65,6 +65,7 @@ fn parser(resource: Resource) -> impl Fn(&str) -> Result<Quota, String> + Clone 
     move |text| quota::parse(resource, text)
 }
 
+/// Changes the permissions or quotas of one identity.
 pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), CliError> {
     let quotas = [
         (Resource::Requests, args.requests_per_second),

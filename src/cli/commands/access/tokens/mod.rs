@@ -137,6 +137,7 @@ pub(crate) async fn run(globals: &GlobalArgs, command: TokensCommand) -> Result<
     Ok(())
 }
 
+/// Creates a credential for an access token, a client certificate or a JWT, and prints it.
 async fn create(globals: &GlobalArgs, args: CreateTokenArgs) -> Result<(), CliError> {
     let settings = AccessTokenRequest {
         name: args.name,

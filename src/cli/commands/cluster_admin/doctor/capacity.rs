@@ -162,6 +162,7 @@ pub(super) fn rejections(usage: Option<&Usage>) -> Option<Finding> {
              `oarlock tokens edit`",
         ));
     }
+    // A pass would claim too much, because the caller's permissions may hide other identities.
     if !shows_all_identities(usage) {
         return None;
     }

@@ -57,6 +57,7 @@ fn date_in(headers: &HeaderMap) -> Option<SystemTime> {
     httpdate::parse_http_date(date.trim()).ok()
 }
 
+/// Warns if the wall clock of a node differs from this host's by more than `SKEW_MAX`.
 fn compare(readings: &[ClockReading<'_>]) -> Finding {
     let mut problems = Vec::new();
     for ClockReading { address, node_time, local_time } in readings {

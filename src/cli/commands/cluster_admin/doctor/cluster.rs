@@ -32,6 +32,7 @@ const COMPARISON_WARN_MS: u64 = 30_000;
 /// The leader's metric that counts members whose state has diverged.
 const DIVERGED_METRIC: &str = "oarlock_members_different";
 
+/// Queries the nodes of a running cluster, and checks what they report.
 pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
     let reports = reports::fetch(globals).await;
 

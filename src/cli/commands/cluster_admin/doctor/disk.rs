@@ -34,6 +34,7 @@ fn nearest_existing(data_dir: &Path) -> PathBuf {
     }
 }
 
+/// Checks the disk of the data directory or, if that does not exist yet, of its nearest ancestor.
 pub(super) async fn examine(config: &Config) -> Vec<Check> {
     // A call to a hung disk cannot be cancelled, so the checks run on another thread.
     let config = config.clone();
@@ -98,6 +99,7 @@ fn space(dir: &Path, config: &Config) -> Finding {
     check_free_space(free_bytes, has_reserve, config)
 }
 
+/// Fails if too little space is free for the node to grant locks, and warns if little is to spare.
 fn check_free_space(free_bytes: u64, has_reserve: bool, config: &Config) -> Finding {
     // A node sets `reserve_bytes` aside in a reserve file, and grants locks only while the same
     // amount is free. Unless that file exists already (`has_reserve`), both must still fit.

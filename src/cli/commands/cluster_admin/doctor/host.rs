@@ -33,6 +33,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// Time limit of a DNS lookup, which takes 5 s for each name server that is down.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(15);
 
+/// Checks whether this host is fit to run a node with the configuration file at `path`.
 pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
     let mut config = match Config::load(Some(path)) {
         Ok(config) => config,

@@ -17,6 +17,7 @@ use crate::cli::cluster::probe;
 const UPDATE_ADVICE: &str = "update `members` on all nodes; see \"Update the member lists\" in \
                              docs/operations/membership.md";
 
+/// Compares the setting `members`, on which a restore relies, with the members of the cluster.
 /// Returns `None` if there is nothing to compare, as before the first start of a cluster.
 /// `identity` has the caller's credentials, or the reason why they cannot be loaded.
 pub(super) async fn examine(
@@ -30,6 +31,7 @@ pub(super) async fn examine(
     // A call to a hung disk cannot be cancelled. Other checks report every problem of the disk.
     let node_config = config.clone();
     let task = tokio::task::spawn_blocking(move || oarlock_node::is_first_start(&node_config));
+    // An empty data directory means either a new cluster or a lost disk.
     if let Ok(Ok(Ok(true))) = timeout(DISK_DEADLINE, task).await {
         return lost_disk(config).await;
     }
@@ -44,8 +46,10 @@ pub(super) async fn examine(
     })
 }
 
-/// Fails if a node without data would be rejected by the running cluster.
+/// Fails if a node without data would be rejected by the running cluster. Returns `None`, which
+/// omits the check, if the node will join, or if no other member is ready.
 async fn lost_disk(config: &Config) -> Option<Finding> {
+    // With a join token, the node joins as a new member, which needs no data.
     if std::env::var_os("OARLOCK_JOIN_TOKEN").is_some() {
         return None;
     }

@@ -40,6 +40,8 @@ pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Chec
     checks
 }
 
+/// Checks the limits, quotas, credentials and certificates. `nodes` has only the nodes that report
+/// these metrics.
 fn examine_metrics(nodes: &[NodeMetrics<'_>], usage: Option<&Usage>) -> Vec<Check> {
     if nodes.is_empty() {
         let finding = warn(

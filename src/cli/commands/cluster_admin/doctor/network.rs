@@ -45,6 +45,7 @@ fn links(nodes: &[&Diagnostics]) -> Finding {
     for node in nodes {
         let mut unconnected = BTreeSet::new();
         for link in &node.links {
+            // A link has no round trips if the node cannot connect to that member.
             let Some(round_trip_ms) = median(&link.round_trips_ms) else {
                 unconnected.insert(link.node_id);
                 continue;

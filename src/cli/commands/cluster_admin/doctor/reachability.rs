@@ -32,8 +32,8 @@ pub(super) fn reachable(reports: &[NodeReport]) -> Finding {
         return warn(observation, "pass an endpoint for each node");
     }
 
-    // An error that has a specific remedy takes precedence, but one foreign response must not hide
-    // that other nodes are down.
+    // An error that has a specific remedy takes precedence. A foreign response, which comes from
+    // something other than a node, is the exception: one must not hide that other nodes are down.
     let are_all_foreign = failures.iter().all(|(_, error)| error.is_foreign_response());
     let specific_problem = failures
         .iter()
@@ -113,6 +113,7 @@ fn explain_failure(address: &str, error: &ProbeError) -> Option<(String, &'stati
     Some(explanation)
 }
 
+/// Returns the advice for nodes that did not respond, based on what the other nodes report.
 fn advice_for_down_nodes(reports: &[NodeReport]) -> &'static str {
     // Nodes that this host cannot resolve may be running.
     let mut errors = reports.iter().filter_map(|report| report.cluster.as_ref().err());

@@ -145,6 +145,8 @@ impl GatedNamespace {
     }
 }
 
+/// Runs the gate until a signal. It copies freezes into Kubernetes namespaces, where an admission
+/// policy enforces them.
 pub(crate) async fn run(globals: &GlobalArgs, args: GateArgs) -> Result<(), CliError> {
     let api = ApiServer::new(args.kubernetes)?;
     // The deadline is capped, because the webhook must respond before its connection is closed.

@@ -22,6 +22,7 @@ pub(super) struct GateServer {
 }
 
 impl Handler for GateServer {
+    /// Returns the status and the text for a request to the webhook, the metrics or a probe.
     async fn respond(&self, request: Request<Incoming>) -> (StatusCode, String) {
         let (head, body) = request.into_parts();
         let path = head.uri.path();

@@ -36,7 +36,6 @@ impl GateState {
         client: &Client,
         locks: &BTreeSet<String>,
     ) -> Result<Self, ClientError> {
-        // The argument `false` forbids a stale read.
         let mut requests = Vec::new();
         for lock in locks {
             requests.push(client.inspect_all(lock, LINEARIZABLE));
@@ -52,6 +51,7 @@ impl GateState {
             }
 
             // The holders may deploy during a freeze, and are recognized by their fencing tokens.
+            // `may_deploy` excludes a lock that is kept after a failure, whose deployment is over.
             let lock = inspected.lock;
             for holder in &lock.holders {
                 if may_deploy(&holder.metadata) {

@@ -47,6 +47,7 @@ pub(crate) struct HistoryArgs {
     before: Option<u64>,
 }
 
+/// Shows the past grants of a lock, as a table or a timeline, or the grant of one fencing token.
 pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(), CliError> {
     // A fencing token identifies one grant in the whole cluster, so it needs no lock name.
     let client = globals.client();

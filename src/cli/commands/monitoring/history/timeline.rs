@@ -219,6 +219,7 @@ impl<'a> Timeline<'a> {
                     duration_ms: Some(grant.waited_ms),
                 });
             }
+            // A grant has a result only if its client has reported a failure.
             if grant.result().is_some() {
                 row.failures.push((hold.until_ms, grant));
             }

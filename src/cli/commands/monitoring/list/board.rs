@@ -71,6 +71,7 @@ pub(super) struct Board {
 impl Board {
     /// Reads the data of the board, the terminal view of `oarlock list`. Returns `None` if the
     /// node's release does not support overviews, which it reports as `not-found`.
+    /// The caller then falls back to a plain listing.
     pub(super) async fn read(
         globals: &GlobalArgs,
         client: &Client,

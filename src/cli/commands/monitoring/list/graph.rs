@@ -157,6 +157,7 @@ fn describe_obstacle(inspected: &InspectedLock) -> String {
     causes.join("; ")
 }
 
+/// Formats each contended lock with its holders, and below it its waiters (the edges).
 fn format_graph(graph: &Graph) -> String {
     // Only a complete search shows that there are no waiters.
     if graph.edges.is_empty() {

@@ -39,6 +39,7 @@ pub(super) async fn follow(
     }
 }
 
+/// Shows the list again after each poll, until a read fails or stdout is closed.
 async fn poll_and_show(
     globals: &GlobalArgs,
     client: &Client,

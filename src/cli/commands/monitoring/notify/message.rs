@@ -134,6 +134,7 @@ pub(super) async fn of_event(
     build_notification(category, event, &details, &Clock::of(TimeZone::system()))
 }
 
+/// Builds the notification for an event, with its reason and a link to the job, if there are any.
 fn build_notification(
     category: EventFilter,
     event: &WatchEvent,

@@ -121,6 +121,8 @@ enum EventFilter {
     Failed,
 }
 
+/// Posts notifications about the locks under a prefix to a webhook, until a signal or a permanent
+/// error.
 pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), CliError> {
     // The URL is a secret, so it is neither accepted as an argument nor quoted in the error.
     if args.prefix.contains("://") {

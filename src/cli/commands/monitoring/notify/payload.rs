@@ -141,6 +141,7 @@ fn json_body(notifications: &[Notification], now_ms: u64) -> Value {
     json!({ "text": PayloadFormat::text(notifications, now_ms), "notices": notices })
 }
 
+/// Builds the JSON of one Slack message with all the notifications.
 fn slack_body(notifications: &[Notification], now_ms: u64) -> Value {
     // All notifications share one section, in which line breaks separate them.
     let mut elements = Vec::new();
@@ -248,6 +249,7 @@ fn escaped_size(json: &str) -> usize {
     size
 }
 
+/// Builds the JSON of one Microsoft Teams message: a card with one block for each notification.
 fn teams_body(notifications: &[Notification], now_ms: u64) -> Value {
     // A `TextRun` is plain text, so client-supplied text needs no escaping in it.
     let mut blocks = Vec::new();

@@ -218,6 +218,8 @@ fn classify_response(
 
     // Timeouts, rate limits and server errors pass by themselves. Anything else needs an operator.
     let is_transient = matches!(code, 408 | 425 | 429 | 500..);
+    // Without a `Retry-After` header, the backoff is `None`, and the caller uses its own, which
+    // grows.
     let backoff = if is_transient {
         let is_discord = format == PayloadFormat::Discord;
         let backoff_max = if is_discord { DISCORD_RETRY_AFTER_MAX } else { RETRY_AFTER_MAX };
