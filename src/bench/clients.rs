@@ -250,6 +250,7 @@ impl Client {
         scheduled_at: Instant,
     ) -> Result<Instant, RequestError> {
         match run.workload {
+            // A failover run sends the same requests; the user kills the leader meanwhile.
             Workload::Pairs | Workload::Failover => self.uncontended_pair(run, scheduled_at).await,
             Workload::Names => {
                 let name = format!("{}new/{}/{}", self.prefix, self.number, self.round);
@@ -262,6 +263,7 @@ impl Client {
             Workload::Renew => self.renew(run, scheduled_at).await,
             Workload::RenewSessions => self.renew_session(run, scheduled_at).await,
             Workload::Mixed => self.mixed(run, scheduled_at).await,
+            // The idle workload starts no clients, so this is never reached.
             Workload::Idle => Ok(scheduled_at),
         }
     }

@@ -129,6 +129,8 @@ async fn clean_up(
 }
 
 /// Prepares the clients, runs the warm-up and the measurement, and computes the report.
+/// `live_locks` counts the preloaded locks, and `growth` samples the nodes before and after that
+/// preload.
 async fn measure(
     plan: &BenchPlan,
     prefix: &Arc<str>,
@@ -308,7 +310,7 @@ fn progress_message(plan: &BenchPlan, run: &RunState, elapsed_s: u64) -> String 
 
 /// Counts the operations that were scheduled but never started, and records the time that they had
 /// waited as their latency. Without this, the further a cluster fell behind, the more of its
-/// slowest operations would be missing from the report.
+/// slowest operations would be missing from the report. The warm-up does not count.
 fn count_missed(run: &RunState, ended_at: Instant) -> Option<u64> {
     // A closed loop has no schedule, and therefore misses nothing.
     let pacer = run.pacer.as_ref()?;

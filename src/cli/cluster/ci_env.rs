@@ -261,6 +261,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
                  --build"
             ));
         };
+        // A run without a pipeline is still a build. The field then has the reason why it is
+        // unordered.
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
@@ -296,6 +298,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
         parts.extend(self.assignments(system.qualifiers));
         let in_metadata = metadata_pipeline_name(&parts.join(" "));
 
+        // The namespace separates equal names, such as those of two CI servers. The name in the
+        // metadata omits it, because it must equal the name that release 0.3.0 stores.
         parts.extend(self.assignments(system.namespace));
         Ok(PipelineNames { in_request: valid_pipeline_name(&parts.join(" ")), in_metadata })
     }
@@ -314,6 +318,7 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
     /// Fails with the reason if a higher number of this kind of run need not mean newer code.
     fn check_ordered(&self, system: &CiSystem) -> Result<(), String> {
         let trigger = self.ordered_trigger(system.trigger, system.ordered_triggers)?;
+        // Buildkite has one trigger for all webhooks, so the GitHub event behind it is checked too.
         if let Some(variable) = system.webhook_event {
             self.ordered_trigger(variable, &ORDERED_WEBHOOK_EVENTS)?;
         }

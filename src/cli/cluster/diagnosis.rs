@@ -383,7 +383,8 @@ async fn diagnose_slow_command(globals: &GlobalArgs) -> Option<CliError> {
 
 /// Returns a more specific error for a command that got no usable response.
 async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError {
-    // The command has already waited for the DNS lookups, and its error names those that hang.
+    // The command has already waited for the DNS lookups, and its error names those that hang. So
+    // only addresses that resolve at once are probed, and without any the error stands.
     let mut resolved = Vec::new();
     for address in globals.addresses() {
         if globals.resolve(&address, Duration::ZERO).await.is_ok() {
@@ -394,6 +395,7 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
         return error;
     }
 
+    // If TLS is not the cause, the user may not have started a cluster yet.
     let Some(mismatch) = find_tls_mismatch(globals, resolved).await else {
         return with_first_steps(globals, error).await;
     };

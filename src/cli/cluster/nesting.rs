@@ -97,7 +97,8 @@ pub(crate) async fn check(client: &Client, request: &LockRequest) -> Result<(), 
     Err(ClientError::Refused(Box::new(problem)).into())
 }
 
-/// Returns the outermost grant of an enclosing run that prevents a grant of `request`.
+/// Returns the outermost grant of an enclosing `oarlock run` that prevents a grant of `request`.
+/// `None` means that no enclosing run is in the way, although other clients may be.
 pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<EnclosingGrant> {
     // A take-over revokes the grants that are in its way, and a background request does not wait.
     if request.take_over_reason.is_some() || request.is_background {
@@ -111,6 +112,8 @@ pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<En
         // Runs that have joined one grant share its token and its permits.
         let is_counted =
             grants.iter().any(|other| other.lock == grant.lock && other.token == grant.token);
+        // A grant conflicts if the request can neither hold the lock beside the enclosing runs
+        // (`has_room`) nor join the grant as the same named holder.
         if request.names.contains(&grant.lock)
             && !is_counted
             && !has_room(request, &grant.lock, &inherited)
@@ -121,6 +124,8 @@ pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<En
         }
     }
 
+    // The room is checked again, against the confirmed grants only. A pool request (`--any`) can do
+    // without some of its locks; any other request has no spare locks.
     let blocked_locks: Vec<&String> =
         request.names.iter().filter(|lock| !has_room(request, lock, &grants)).collect();
     if blocked_locks.len() as u64 <= request.spare_locks() {
@@ -186,7 +191,9 @@ pub(crate) async fn needs_inherited_name(client: &Client, request: &LockRequest)
     let join_only = LockRequest { must_be_held: true, ..request.clone() };
     let holder = client.holder(holder_name.as_str());
     for lock in &request.names {
-        // The variable can be outdated, so the cluster has to confirm the enclosing lease.
+        // The grants come from an environment variable, which can be outdated. The cluster has to
+        // confirm that the name alone cannot join (`not-held`), and that the enclosing lease
+        // exists.
         if grants.iter().any(|grant| grant.lock == *lock && grant.held_as == *holder_name)
             && has_obstacle(client, &join_only, lock, "not-held").await
             && OtherLeases::read(&holder, &[]).await.is_ok_and(|leases| leases.enclose(lock))
@@ -264,6 +271,7 @@ impl EnclosingGrant {
             let is_waiting = watchdogs.contains(&parent.id())
                 || watchdogs.contains(&child.id())
                 || platform().is_waiting_for_child(parent.pid);
+            // An ancestor that has another child, or is not waiting, may exit before this process.
             if child_count > 1 || !is_waiting {
                 return false;
             }

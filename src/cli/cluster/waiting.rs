@@ -225,6 +225,8 @@ pub(crate) async fn acquire(
     on_queued: impl Fn(bool),
     interrupted: impl Future<Output = Option<Signal>>,
 ) -> WaitEnd {
+    // Fail early if an enclosing `oarlock run` blocks the request and waiting cannot succeed. The
+    // request has not been sent yet, so an interruption has nothing to cancel.
     tokio::pin!(interrupted);
     tokio::select! {
         biased;

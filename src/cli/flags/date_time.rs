@@ -32,8 +32,8 @@ pub(crate) enum LocalTime {
 }
 
 impl WrittenTime {
-    /// Parses a date, a time of day, both, or a weekday with a time of day, followed by an optional `UTC`, `+01:00`,
-    /// `Europe/Berlin` or `[Europe/Berlin]`.
+    /// Parses a date, a time of day, both, or a weekday with a time of day, followed by an optional
+    /// `UTC`, `+01:00`, `Europe/Berlin` or `[Europe/Berlin]`.
     pub(crate) fn parse(input: &str) -> Result<Self, String> {
         let input = collapse_whitespace(input);
         let (text, annotation) = split_annotation(&input);

@@ -91,6 +91,8 @@ impl RunArgs {
         }
 
         let mut request = self.request(&caller);
+        // Only a request with an inherited name can join the lock of an enclosing run after the
+        // holder itself has lost that lock.
         if nesting::needs_inherited_name(client, &request).await {
             request.lease_kind = HolderLeaseKind::Inherited;
         }
@@ -120,6 +122,8 @@ impl RunArgs {
                 if let Some(message) = describe_nesting(client, &request, &error).await {
                     return Err(CliError::exit(HELD, message));
                 }
+                // Without a pipeline in the request, the newer build may belong to another
+                // pipeline, which is no reason to skip this one.
                 if error.kind() == Some("superseded") && sent_options.pipeline.is_none() {
                     return Err(self.fail_unless_outdated(client, &request, error).await);
                 }
@@ -283,6 +287,8 @@ impl RunArgs {
             if let Some(lock) = self.try_inherited_name(holder_name, &request, context).await? {
                 return Ok(lock);
             }
+            // Under the name, this command could share a grant with a parallel one. Without the
+            // name, it queues like any other client.
             *caller = caller.without_holder();
             request.set_caller(caller);
         }
@@ -389,6 +395,7 @@ impl RunArgs {
                     }
                 }
                 WaitEnd::Failed(failure) if failure.error.is_late_grant() => {
+                    // The lock was already lost when its grant arrived, so no lease is returned.
                     (Vec::new(), failure.error)
                 }
                 WaitEnd::Failed(failure) => {
@@ -399,6 +406,7 @@ impl RunArgs {
 
                     // A newer build that merely queues ends the wait of a job for its own holder's
                     // grant. It rejects no new request of that job, so ask once more.
+                    // `None` compares as less, so this retries once for each higher build number.
                     let newer_build = failure.extensions.newer_build;
                     if request.holder.is_some() && newer_build > superseded_by {
                         superseded_by = newer_build;
@@ -410,8 +418,12 @@ impl RunArgs {
             };
 
             if self.once_per.is_some() {
+                // The grant has taken the tick. It is left to expire, because a release would
+                // record a successful run.
                 return Err(unstarted_tick(error));
             }
+            // The failure report keeps the release from counting as a successful run.
+            // `discard_grant` releases the leases, and fails unless another attempt is due.
             waiting::report_unused(client, lease_ids_of(&unused_leases)).await;
             client.discard_grant(&unused_leases, error, wait_until).await?;
             had_late_grant = true;
@@ -459,6 +471,7 @@ async fn describe_nesting(
     request: &LockRequest,
     error: &CliError,
 ) -> Option<String> {
+    // `nesting::check` has rejected the request before it was sent, and has named the run.
     if error.message.ends_with(NESTING_ADVICE) {
         return Some(error.message.clone());
     }
@@ -471,6 +484,7 @@ async fn describe_nesting(
         return Some(grant.describe());
     }
 
+    // No enclosing grant conflicts with the request itself, but one may block the waiters ahead.
     let is_indirect = error.problem.as_deref().is_some_and(nesting::may_block_through_queue);
     is_indirect.then(|| {
         format!(

@@ -65,8 +65,9 @@ pub(super) struct Failure {
 impl Failure {
     /// Returns the failure of a command, or `None` if it has succeeded.
     pub(super) fn of_command(exit: CommandExit, on_failure: &OnFailureArgs) -> Option<Self> {
-        // A canceled command has not failed, unless it has also exceeded `--at-most`. Its exit
-        // code does not matter, because it may be that of a signal handler.
+        // A command that gave way or was canceled has not failed, so it never keeps the lock. The
+        // exception is a canceled command that has also exceeded `--at-most`. The exit code does
+        // not matter, because it may be that of a signal handler.
         if exit.gave_way {
             return Some(Self::stopped("the command gave way to a waiter"));
         }
@@ -81,6 +82,7 @@ impl Failure {
         } else if exit.cause == ExitCause::TooLong {
             (WorkResult::Stopped, "the command exceeded --at-most".to_owned())
         } else if exit.was_signalled {
+            // Every other reason to signal the command is handled above.
             (WorkResult::Stopped, "the watchdog of the command was killed".to_owned())
         } else if let Some(signal) = exit.status.signal() {
             (WorkResult::Stopped, format!("the command was killed by signal {signal}"))
@@ -88,6 +90,7 @@ impl Failure {
             return None;
         } else {
             let code = exit.status.code().unwrap_or(1);
+            // A shell whose child is killed by signal N exits with 128 + N.
             let was_child_killed = (1..=SIGNAL_MAX).contains(&(code - 128));
             let result = if was_child_killed { WorkResult::Stopped } else { WorkResult::Failed };
             (result, format!("the command failed with exit code {code}"))
@@ -110,6 +113,7 @@ impl Failure {
         holder_name: Option<&str>,
         retrier: &mut Retrier<'_>,
     ) -> LockLoss {
+        // Only a stopped command may have left work running, so only it gets a lock-delay.
         let is_stopped = self.result == WorkResult::Stopped;
         let lock_delay = lock_delay.filter(|delay| is_stopped && !delay.is_zero());
         let send = async || lock.report_failure(self.result, &self.reason, self.keeps_lock).await;
@@ -135,6 +139,7 @@ impl Failure {
             Err(error) => error,
         };
 
+        // A cluster below feature level 8 has no failure report, and keeps a lock by a hand-over.
         if self.keeps_lock && error.may_be_unsupported() {
             let reason = &self.reason;
             return level_7::keep(client, lock, holder_name, reason, is_stopped, retrier).await;
@@ -149,11 +154,13 @@ impl Failure {
             Some(_) => is_stopped,
             None => false,
         };
+        // A release would skip a lock-delay and free a lock that is to be kept. If either is at
+        // stake, the leases are left to expire instead.
         if !self.keeps_lock && lock_delay.is_none() && !may_inherit_delay {
             return release_by(lock, deadline).await;
         }
 
-        // The loss of the lock has already been reported.
+        // A lost lock has already been reported, so it is mentioned only if it was to be kept.
         if self.keeps_lock || lock.is_held() {
             log_line(&self.describe_unconfirmed(&lock, &error));
         }

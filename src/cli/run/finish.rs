@@ -146,7 +146,8 @@ pub(super) fn exit_status(
     names: &str,
     on_lost: OnLost,
 ) -> CliError {
-    // The supervisor has already printed why it stopped the command.
+    // The supervisor has already printed why it stopped the command. `ByItself` means that neither
+    // a loss nor `--at-most` did.
     match exit.cause {
         ExitCause::Lost => return CliError::status(LOST),
         ExitCause::TooLong => return CliError::status(TOO_LONG),

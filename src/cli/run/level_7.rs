@@ -41,7 +41,8 @@ pub(super) async fn may_have_joined(client: &Client, holder_name: &str, leases: 
 }
 
 /// Hands each lock over to a lease that never expires, and tells the user the result. Returns the
-/// loss if a lock had already ended.
+/// loss if a lock had already ended. This is `--on-failure keep` below feature level 8.
+/// `is_stopped` means that the command was interrupted, and may have left work running.
 pub(super) async fn keep(
     client: &Client,
     lock: LockGuard,
@@ -64,6 +65,7 @@ pub(super) async fn keep(
         match hand_over(client, &lock, lease, reason, retrier).await {
             Ok(kept) => log_line(&describe_kept(&kept, reason)),
             Err(ClientError::Refused(problem)) if problem.kind == "grant-shared" => {
+                // A grant that has another lease of the holder cannot be handed over.
                 leave_shared_grant(client, lease, is_stopped).await;
             }
             Err(error) => {
@@ -149,11 +151,13 @@ async fn leave_holder(
     let holder = client.holder(holder_name);
     let release_others = async || {
         let others = OtherLeases::read(&holder, lock.leases()).await?;
+        // An `inside` lease belongs to a running command, and an equal token means the same grant.
         if others.on(&lease.lock).any(|other| other.inside && other.lease.token == lease.token) {
             return Ok(());
         }
 
-        // If this lease has ended, nothing would replace those of the holder.
+        // The renewal fails if this lease has ended. Nothing would then replace the holder's
+        // leases.
         client.renew(&lease.lease_id).await?;
         others.release_persistent(client, &lease.lock).await
     };
@@ -184,6 +188,7 @@ async fn hand_over(
             .hand_over_to(&lease.lease_id, Some(holder.name()), request.clone())
             .await
         {
+            // The retrier must not repeat a quota rejection: `None` selects the fallback below.
             Err(ClientError::Refused(problem)) if problem.status == 429 => Ok(None),
             result => result.map(Some),
         };

@@ -444,6 +444,7 @@ async fn conclude(
 
     let terminal = terminal.as_ref();
     let end_leases = async |lock: LockGuard, signals: &mut Signals| {
+        // A release would skip the lock-delay and `--on-failure keep`, so it is only for a success.
         let Some(failure) = &failure else { return release(lock).await };
         let retrier = &mut Retrier::new(signals, terminal);
         Box::pin(failure.report(client, lock, args.lock_delay, holder_name, retrier)).await

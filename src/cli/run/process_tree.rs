@@ -214,6 +214,9 @@ impl ProcessTree {
         self.signal_remaining_of(&processes, signal)
     }
 
+    /// Signals the descendants in the scan `processes` whose group is not in `signalled_groups`
+    /// yet. Returns the live processes that cannot be signalled because they belong to another
+    /// user.
     fn signal_remaining_of(&mut self, processes: &[Process], signal: Signal) -> ForeignProcesses {
         // If the scan failed, the group in which the command started is the only known target.
         if processes.is_empty() && self.signalled_groups.insert(self.command_group.as_raw_pid()) {

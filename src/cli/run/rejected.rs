@@ -28,7 +28,8 @@ impl RunArgs {
         }
 
         // Below feature level 8, the CLI may have found the newer build itself, or have decided
-        // that the job fails.
+        // that the job fails. The exit code `SUPERSEDED` marks that decision, which must not turn
+        // into a skip.
         let is_superseded =
             error.kind() == Some("superseded") || error.extensions.newer_build.is_some();
         if is_superseded && error.exit_code != SUPERSEDED {

@@ -36,7 +36,8 @@ use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 
 /// Acquires the lock, and queues for it again after each loss, until a signal arrives or the
 /// request is rejected. This is leader election for an application in another process, which polls
-/// `probe` to learn whether it leads.
+/// `probe` to learn whether it leads. Returns the exit status of this process, even after a normal
+/// stop.
 pub(super) async fn campaign(
     globals: &GlobalArgs,
     args: &RunArgs,
@@ -97,6 +98,8 @@ pub(super) async fn campaign(
                 return CliError::status(0).by_signal(signal);
             }
             LeadershipEnd::Failed(failure) => {
+                // The lock was lost, or the application stayed unready. Its work may still be
+                // running, so a failure report, unlike a release, applies the lock-delay.
                 let mut retrier = Retrier::new(&mut signals, None);
                 Box::pin(failure.report(&client, lock, args.lock_delay, None, &mut retrier)).await;
                 if let Some(signal) = retrier.signal {

@@ -166,7 +166,8 @@ impl<'a> Supervisor<'a> {
         let too_long_at = self.args.at_most.map(|at_most| since_boot().saturating_add(at_most));
 
         while !self.is_finished() {
-            // Each of the other causes has scheduled a SIGKILL already.
+            // `cause` stays `ByItself` until a loss or `--at-most` stops the command. Each of those
+            // has scheduled a SIGKILL already.
             let has_time_limit = self.cause == ExitCause::ByItself;
 
             // Only one loss is handled, and waiters no longer matter after it. Once the watchdog
