@@ -531,6 +531,7 @@ impl Batcher {
             return NextEntry::Wait(None);
         };
         let delay = pending.next_entry_after();
+        // With `None`, the caller waits for a notification, and otherwise at most for the delay.
         if delay != Some(Duration::ZERO) {
             return NextEntry::Wait(delay);
         }
@@ -565,7 +566,8 @@ impl InflightEntry {
             Ok(response) => response.data,
             Err(error) => {
                 // Raft rejects entries as soon as the leader lease expires. If the quorum returns
-                // before the next heartbeat, nothing else would suspend the batcher.
+                // before the next heartbeat, nothing else would suspend the batcher. An entry of an
+                // earlier leadership must not suspend the current one.
                 let mut pending = lock(&self.batcher.pending);
                 if pending.leader == Some(self.leader) {
                     pending.close();

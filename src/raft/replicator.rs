@@ -203,6 +203,8 @@ impl RaftReplicator {
         Box::pin(self.run_all())
     }
 
+    /// Runs the batcher and all background loops until Raft stops. Then fails the queued commands,
+    /// and publishes that this node knows no leader.
     async fn run_all(self: Arc<Self>) {
         let loops = [
             Arc::clone(&self.batcher).run(self.raft.clone()).boxed(),
@@ -298,6 +300,8 @@ impl RaftReplicator {
             }
 
             tokio::select! {
+                // Never completes. While this node serves, it reopens the batcher after a lost
+                // quorum.
                 () = self.resume_after_outages(serving_as) => {}
                 changed = metrics.changed() => if changed.is_err() { return; },
                 // Never fails: `self` owns the sender.
@@ -415,7 +419,8 @@ fn common_level_reader(
 }
 
 /// Returns the members other than the leader `node_id`, or `None` if any of them has not
-/// acknowledged it within the leader lease.
+/// acknowledged it within the leader lease. With `None`, the leader does not raise the feature
+/// level, because that member may return with an older release.
 fn other_members_if_responsive(
     raft: &RaftHandle,
     node_id: NodeId,
@@ -640,6 +645,7 @@ impl Replicator for RaftReplicator {
         Box::pin(self.peers.forward_since(to, credential_id, request, connected_at))
     }
 
+    /// Returns this node's own view of the cluster, without contacting a peer.
     fn status(&self) -> ClusterStatus {
         let leadership = *self.leadership.borrow();
         let members = self.members();

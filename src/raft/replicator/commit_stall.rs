@@ -125,6 +125,7 @@ impl StallDetector {
         let Some(overdue) = unexplained_for.checked_sub(threshold) else {
             return Some(Stall::Snapshot);
         };
+        // Only an unexplained stall shows as a recent stall in the cluster status.
         self.last_stalled_at = Some(now);
         Some(Stall::Unexplained { overdue })
     }

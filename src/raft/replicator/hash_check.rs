@@ -276,6 +276,8 @@ impl RaftReplicator {
         let mut requests: FuturesUnordered<_> =
             other_voters.map(|id| self.fetch_hashes(id, scope)).collect();
 
+        // The deciding hashes are those of the rows, unless only the summaries of counters differ.
+        // A voter that is down or slow yields no hashes, so the result may have fewer members.
         while hashes.len() < responses_min
             || any_differs(self.node_id, &deciding_hashes(self.node_id, &hashes))
         {

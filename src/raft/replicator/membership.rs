@@ -176,7 +176,8 @@ impl RaftReplicator {
         }
 
         // A voter that is down or lags behind would stall every commit for which it is needed. If
-        // `new` already votes, this keeps a lost node from replacing a healthy one.
+        // `new` already votes, this keeps a lost node from replacing a healthy one. This node is
+        // the leader, and has nothing to catch up with.
         if new != self.node_id
             && let Err(error) = self.await_catch_up(new).await?
         {

@@ -180,6 +180,7 @@ impl RaftReplicator {
             .filter(|(_, address)| members.iter().all(|member| member.peer_address != *address))
             .map(|(id, _)| *id)
             .collect();
+        // This runs at every heartbeat, so warn only if a further entry has become outdated.
         if !former.is_subset(previously_former) {
             tracing::warn!(
                 listed = %id_list(&former),

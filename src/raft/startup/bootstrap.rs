@@ -266,6 +266,7 @@ async fn accept_offer(
         return Err("the peer has a restored state, and bootstraps the cluster itself".to_owned());
     }
     // A node with a token was meant to join a cluster, whose locks an empty one would grant again.
+    // A restored cluster has the locks, and marks its offer with the id `RESTORE_OFFER`.
     if params.has_join_token && offer.node_id != RESTORE_OFFER {
         return Err("the peer has a join token, and takes part only in a restore".to_owned());
     }

@@ -98,6 +98,7 @@ impl StartingNode<'_> {
             // durable before it is sent.
             let dir = &*self.dir;
             let identity = save_pending_identity(dir, &token, &address, self.number, self.random)?;
+            // Meanwhile, the node still accepts the offer to take part in a restored cluster.
             let joining = await_join(dir, peers, &token, &address, identity);
             return bootstrap::accept_offers_during(joining, &params, peers, handlers).await;
         }
@@ -133,7 +134,8 @@ async fn check_address_not_taken(
     let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
 
     let is_restore = false;
-    // If the address is this node's own, the probe is rejected, because the id differs.
+    // Only a reply proves that another node runs there. If the address is this node's own, the
+    // probe is rejected, because the id differs.
     let Ok(reply) = replaced_members::probe(peers, configured_id, is_restore).await else {
         return Ok(());
     };

@@ -199,6 +199,8 @@ impl PeerChannel {
         };
         let mut pending = match timeout(SEND_DEADLINE, sending).await {
             Ok(Ok(pending)) => pending,
+            // Too many requests to this peer are in flight, which is an overload and no link
+            // failure.
             Ok(Err(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 return Err(ForwardError::Remote(ServiceError::Overloaded(error.to_string())));
             }
@@ -504,7 +506,8 @@ impl RemoteEnd {
             let address = lock(&self.location).address.clone();
             self.local.note_failure(peer, &address, reason);
 
-            // The peer's own connections work, so it is never logged as lost.
+            // The peer's own connections work, so it is never logged as lost. Warn here instead,
+            // once per series of failures.
             if failures == FAILURES_LOGGED && self.reverse_connection().is_some() {
                 tracing::warn!(
                     peer,

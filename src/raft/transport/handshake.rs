@@ -125,7 +125,8 @@ pub(super) async fn dial(
         return Ok(Err(format!("{REJECTED_BY_PEER}: {reason}")));
     }
 
-    // Reject the peer if another process already acts as that member.
+    // Reject the peer if another process already acts as that member. Only a dialer sends the
+    // incarnations that it knows, so there are none to check here.
     let guard = match register_process(local, peer, report.incarnation, &[]).await {
         Ok(guard) => guard,
         Err(reason) => return Ok(Err(reason)),

@@ -100,17 +100,21 @@ impl TransitTracker {
     /// Records the arrival of a request, and returns whether it is late. A request without a timed
     /// id never is.
     pub(super) fn record_arrival(&mut self, id: u64) -> bool {
-        // Both times have at most 43 bits, so no sum or difference below can overflow.
+        // The transit is the latency plus the unknown offset between the two clocks, so only its
+        // excess over the usual transit shows a delay. Both times have at most 43 bits, so no sum
+        // or difference below can overflow.
         let Some(timed) = id.checked_sub(TIMED) else { return false };
         let sent_ms = (timed >> COUNTER_BITS).cast_signed();
         let now_ms =
             ms(clock::timer_now().saturating_duration_since(self.created_at)).cast_signed();
         let transit_ms = now_ms - sent_ms;
 
-        // The first request of a connection is a ping.
+        // The first request of a connection, a ping, sets the estimate. It falls immediately.
         let usual_ms = self.usual_ms.unwrap_or(transit_ms).min(transit_ms);
         self.usual_ms = Some(usual_ms);
 
+        // A request that was sent before the last rise of the estimate is judged by the earlier
+        // estimate, and causes no rise. The burst after a stall would otherwise hide its own delay.
         if let Some(rise) = self.last_rise
             && sent_ms + rise.from_ms < rise.at_ms
         {
@@ -119,6 +123,8 @@ impl TransitTracker {
 
         let is_late = transit_ms - usual_ms > TOLERANCE_MS;
         let previous_rise = self.last_rise.take();
+        // Clocks drift and routes change, so the estimate must rise too. It rises by a small step,
+        // unless the previous rise had about the same transit: the link has then become slower.
         if transit_ms > usual_ms {
             let is_steady = is_late
                 && previous_rise

@@ -192,7 +192,8 @@ impl Peers {
     }
 
     /// Like [`Self::forward`]. With `connected_at`, the peer rejects a write by name that arrives
-    /// too long after that time.
+    /// too long after that time. Such a write (`StopInFlight`), like a release by holder name, acts
+    /// on whatever has the name when it arrives, so a late copy could harm a later holder.
     pub async fn forward_since(
         &self,
         to: NodeId,

@@ -45,6 +45,8 @@ pub fn listen(
     Box::pin(accept_connections(listener, local, handlers))
 }
 
+/// Accepts connections from peers, and serves each in its own task. Runs until the future is
+/// dropped, which closes them all.
 async fn accept_connections(
     mut listener: Box<dyn Acceptor>,
     local: Arc<LocalNode>,
@@ -139,6 +141,8 @@ async fn serve(
     let peer = verify_peer(&hello, &local, &handlers, reader, writer).await?;
 
     let Hello { purpose, from: peer_id, .. } = hello;
+    // On a reverse connection the roles are swapped: this node sends the requests. It can thus
+    // forward to a leader that a firewall keeps it from dialing.
     if purpose == Purpose::Reverse {
         reverse::adopt(local, peer_id, stream, peer.map(|peer| peer.guard)).await;
         return Ok(());

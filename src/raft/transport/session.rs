@@ -199,6 +199,8 @@ impl PeerSession {
                     }
                 }
 
+                // The client of a forwarded write that was delayed on the link may have retried
+                // elsewhere. This copy could undo what has happened since.
                 (Purpose::Control | Purpose::Reverse, Request::Call(_) | Request::CallAs(..))
                     if is_late =>
                 {

@@ -112,6 +112,8 @@ impl LogWriter {
 
     /// Makes a group durable and reports its completions.
     pub(super) fn commit(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
+        // The callers of a failed group get the error from `fail`, after it has reported it as
+        // fatal.
         if let Err(error) = self.write(&operations) {
             self.failed_operations = operations;
             return Err(error);
@@ -336,7 +338,8 @@ impl LogWriter {
         );
 
         let purged = self.metadata.purged.map(|id| id.index);
-        // The last segment always stays: it is being written, and its header preserves the vote.
+        // The last segment always stays: it is being written, and its header preserves the vote. A
+        // segment without entries has an `index_max` of `None`, and can go even before any purge.
         while self.segments.len() > 1 && self.segments[0].index_max <= purged {
             let Some(segment) = self.segments.pop_front() else { break };
             debug_assert_eq!(

@@ -216,6 +216,7 @@ pub fn require_lowest_id(
         members.any(|(id, member)| *id > node_id && member.peer_address == listed.peer_address)
     };
 
+    // Skip the replaced members below this node. If the source is unreadable, none is skipped.
     let lowest =
         initial_members.iter().find(|(id, listed)| **id >= node_id || !is_replaced(listed));
     match lowest.map(|(id, _)| id) {
@@ -286,6 +287,7 @@ pub struct Seed {
 ///
 /// A seed is the state that a restore has prepared for the first start of a new cluster.
 pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
+    // `joined` means that the log is in use, so a remaining seed is a leftover.
     if identity.joined || !is_prepared(dir)? {
         return Ok(None);
     }

@@ -76,6 +76,7 @@ pub(super) fn choose(
 
     let (ClockFault::Behind(reason) | ClockFault::Implausible(reason)) = &fault;
     let problem = format!("the clock of this host shows {}, which {reason}", format_utc(wall_ms));
+    // Without a usable clock, only the operator's bound can keep tokens from repeating.
     if bound == TokenBound::FirstRestore {
         return Err(format!(
             "{problem}. Fencing tokens are derived from the clock, so set the correct date and \

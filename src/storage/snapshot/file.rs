@@ -265,6 +265,7 @@ impl SnapshotFile {
     }
 
     /// Reads the complete file and checks it. A `cluster_id` of `None` accepts any cluster.
+    /// `temporary` is set for a file without its final name, and removes that file when dropped.
     fn verify(
         file: Arc<dyn FileHandle>,
         temporary: Option<TempFileGuard>,

@@ -174,7 +174,8 @@ impl Snapshots {
             self.remove_old_corrupt()?;
         }
 
-        // The new name must be durable before any older snapshot is deleted.
+        // The new name must be durable before any older snapshot is deleted. `persist` returns
+        // false if the file already had its final name.
         if file.persist(&name_of(file))? {
             self.files.sync_dir()?;
         }

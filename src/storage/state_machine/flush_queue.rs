@@ -124,6 +124,8 @@ enum Phase {
 }
 
 impl MachineState {
+    /// Wraps a state machine that has applied the log up to `position`, with nothing queued for the
+    /// flusher. `store` says whether its copy on disk exists or has to be created.
     pub(crate) fn new(
         machine: Machine,
         position: SnapshotMeta,
@@ -240,13 +242,15 @@ impl MachineState {
         let mut rows = self.machine.take_some_changes(self.batch_rows_max);
         debug_assert!(rows.len() <= self.batch_rows_max, "a batch must not exceed its limit");
 
-        // Any request stays open, so further batches follow until one is a checkpoint.
+        // The store equals the state at one log entry, a checkpoint, only once no dirty row is
+        // left. Until then, requests for a flush or a snapshot stay open, so more batches follow.
         if self.machine.changed_row_count() > 0 {
             self.batches.push_back(RowBatch { rows, checkpoint: None });
             return;
         }
 
-        // Only the `Meta` row is left, which is the first in key order.
+        // `take_some_changes` never returns the `Meta` row, and the count above omits it. Only that
+        // row is left, and it is the first in key order.
         rows.splice(..0, self.machine.take_changes());
         debug_assert_eq!(
             self.machine.changed_row_count(),

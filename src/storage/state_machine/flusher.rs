@@ -121,7 +121,8 @@ impl Flusher {
             return Duration::ZERO;
         };
 
-        // A full disk is temporary, so it never counts towards the limit.
+        // A full disk is temporary, so it never counts towards the limit. Nor does a damaged
+        // snapshot: a retry from it would fail again, so the store is built from memory at once.
         if error.kind() == io::ErrorKind::StorageFull {
             self.log_full_disk();
         } else if file.as_ref().is_some_and(|file| file.check().is_err()) {
@@ -146,7 +147,8 @@ impl Flusher {
 
     /// Builds a new state store on disk, from a snapshot or empty, and makes it the current one.
     fn try_create_store(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
-        // A store is still open after a compaction was scheduled or a snapshot was installed.
+        // A store is still open after a compaction was scheduled or a snapshot was installed. It is
+        // closed here, but stays on disk until its replacement is complete.
         if let Some(StateStore { name, .. }) = self.store.take() {
             self.retired_store = Some(RetiredStore { name, corruption: None });
         }

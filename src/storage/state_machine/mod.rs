@@ -191,6 +191,8 @@ impl SharedMachine {
         io::Error::other(reason.to_owned())
     }
 
+    /// Applies one committed entry, and wakes the flusher thread if it has rows to write to disk.
+    /// An error is fatal, and stops the node.
     fn apply(&self, entry: &LogEntry) -> io::Result<ApplyResult> {
         let mut state = self.lock();
         let time_before = state.machine.now().0;
@@ -199,6 +201,8 @@ impl SharedMachine {
                 let time_after = state.machine.now().0;
                 debug_assert!(time_after >= time_before, "an entry must not turn lease time back");
 
+                // A summary is a hash of a few counters, which members compare to detect
+                // divergence. Periods of lease time make all members record it at the same entries.
                 // A leadership starts with a blank entry, and compares the states before it serves.
                 let is_new_period =
                     time_after / SUMMARY_PERIOD_US != time_before / SUMMARY_PERIOD_US;

@@ -140,7 +140,7 @@ fn load_existing_store(
         return Ok(ExistingStore { usable: None, outdated: None });
     };
 
-    // No error of the store fails the start, because the snapshot and the log can rebuild it.
+    // An unreadable store does not fail the start, because the snapshot and the log can rebuild it.
     let kv = generations.backend.open(&name);
     let loaded = kv.and_then(|kv| StateStore::load(name.clone(), kv, options.cluster_id));
     let snapshot_id = snapshots.current().and_then(|file| file.meta().last_log_id);
@@ -150,7 +150,7 @@ fn load_existing_store(
             Some(rejection) => rejection,
         },
         Ok(None) => StoreRejection::Outdated("the process exited before the first checkpoint"),
-        // sled writes to a store when it opens it.
+        // sled writes to a store when it opens it, so this error is no sign of corruption.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
             StoreRejection::Outdated("the disk is full")
         }

@@ -171,8 +171,9 @@ impl Processes {
             return None;
         }
 
-        // Only the incumbent displaces an accepted process. Of two processes that are both not at
-        // the member's address, the first one stays.
+        // Only the incumbent displaces an accepted process. If the member has an incumbent,
+        // `may_act` has admitted no other process. Of two processes that are both not at the
+        // member's address, the first one stays.
         if let Some(rival) = table.acting.get(&peer)
             && rival.incarnation.process != incarnation.process
         {
