@@ -89,6 +89,7 @@ impl Client {
                 }
             };
 
+            // A 429 for the request rate is retried after a pause, and uses up no attempt.
             if let Ok(BackupStart::Rejected(response)) = &result
                 && attempt_log.pause_for_rate(node, response, &hedge_config)
             {

@@ -150,6 +150,7 @@ impl ClientError {
 }
 
 impl fmt::Display for ClientError {
+    /// Formats the error as a message for the user.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // Escape control characters: `detail` can quote the reason that an operator gave for a

@@ -133,6 +133,7 @@ impl Client {
             // The generation numbers the identities. Another task may replace this one meanwhile.
             let generation = credentials.generation();
             let mut has_queued_event = false;
+            // `record_unresolved` makes a cancelled acquire clean up its place in the queue.
             let mut on_queued = |queued| {
                 has_queued_event = true;
                 self.copies.record_unresolved();
@@ -208,6 +209,8 @@ impl Client {
         request.wait_ends_at = end_of_wait(wait);
         hedge_config.wait_ends_at = request.wait_ends_at;
         let mut attempt_log = AttemptLog::reporting_to(&self.copies);
+        // `Resend` continues a named holder's wait. The node may still count the replaced wait
+        // toward the quota, so a 429 is not final.
         attempt_log.replaces_wait = id_source == IdSource::Resend;
 
         // A brief wait helps only if the lock is free soon. That is unlikely after a long wait, and
@@ -282,6 +285,7 @@ impl Client {
             Ok(response) => response,
             // Other limits may not apply to a dedicated connection, but the rate does.
             Err(AttemptError::Busy(response)) if retry_after(response.0, &response.1).is_some() => {
+                // The full wait retries after the pause. Without time for that, the 429 is final.
                 if attempt_log.pause_for_rate(node, &response, hedge_config) {
                     return None;
                 }
@@ -341,6 +345,8 @@ impl Client {
             };
             attempt_log.is_ambiguous = was_ambiguous;
 
+            // A 429 for the request rate is retried after a pause, if the wait lasts that long. The
+            // node is healthy, so it keeps its rank.
             if let Err(AttemptError::Busy(response)) = &result
                 && attempt_log.pause_for_rate(node, response, &hedge_config)
             {
@@ -415,7 +421,8 @@ impl Client {
         }
 
         // A node that has too many streams open responds with 429 or 503. Any other response is the
-        // result of the acquire itself, as is a rate rejection.
+        // result of the acquire itself. So is a 429 for the request rate, which has a
+        // `retry_after`: a plain request would be rejected too.
         let (status, body) = read_response(response).await?;
         let may_be_at_stream_limit =
             matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)

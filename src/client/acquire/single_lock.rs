@@ -60,6 +60,7 @@ impl Client {
         };
         let result = pending.client().acquire_one(name, &request, id_source, on_queued).await;
 
+        // After an error, the cleanup stays armed only if the lock may have been granted.
         match &result {
             Ok(_) => pending.disarm(),
             Err(failure) => pending.record_error(failure),

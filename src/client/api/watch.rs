@@ -170,6 +170,9 @@ impl Watch<'_> {
 
     /// Returns the next event, or `None` after opening a stream. The stream resumes after the last
     /// event; before the first event, it starts as originally requested.
+    ///
+    /// `None` lets a caller read the current state once the stream is open, so that no change falls
+    /// in between, and then call this again.
     pub(crate) async fn advance(&mut self) -> Result<Option<StreamEvent>, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {

@@ -263,9 +263,13 @@ impl LockBuilder {
             remaining = deadline.saturating_sub(since_boot());
             match result {
                 Ok(Some(guard)) => return Ok(guard),
+                // The grant was already lost when it arrived (a late grant), so try again.
                 Ok(None) => had_late_grant = true,
+                // The request has dropped out of the queue, but the caller still has time.
                 Err(ClientError::Refused(problem)) if should_requeue(&problem, wait, remaining) => {
                 }
+                // The discarded grant's own lock-delay or minimum hold time may block the lock, so
+                // `lock-held` and `wait-timeout` must not suggest that another client has it.
                 Err(error) if had_late_grant => {
                     return Err(error.after_late_grant().unwrap_or(error));
                 }
@@ -274,8 +278,9 @@ impl LockBuilder {
         }
     }
 
-    /// Sends one acquire with a new request id, and wraps its grant in a guard. Returns `None` after
-    /// a late grant, if there is time for another attempt. `wait_until` ends the caller's wait.
+    /// Sends one acquire with a new request id, and wraps its grant in a guard. Returns `None` if
+    /// the grant was already lost when it arrived (a late grant) and there is time for the caller
+    /// to try again. `wait` is this request's part of the whole wait, which ends at `wait_until`.
     async fn acquire_with_new_request(
         &mut self,
         wait: Duration,
@@ -308,6 +313,8 @@ impl LockBuilder {
                 if !failure.error.is_late_grant() {
                     return Err(failure.error);
                 }
+                // The lease expired before a node could respond, so there is nothing to release.
+                // `discard_grant` only decides whether there is time for another attempt.
                 return self
                     .client
                     .discard_grant(&[], failure.error, wait_until)

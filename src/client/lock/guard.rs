@@ -138,7 +138,8 @@ impl LockGuard {
             return false;
         }
 
-        // After a failure report, the keep-alive task may not have run yet either.
+        // A successful `report_failure` removes the sender and ends the hold, but the keep-alive
+        // task may not have published that yet.
         if self.release_sender().is_none() {
             return false;
         }
@@ -281,6 +282,7 @@ impl fmt::Debug for UntilLost {
 impl Future for UntilLost {
     type Output = Loss;
 
+    /// Completes once the keep-alive task reports the loss of the lock, or is overdue.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Loss> {
         let Self { state, wait } = &mut *self;
         let slot = wait.get_mut().unwrap_or_else(PoisonError::into_inner);

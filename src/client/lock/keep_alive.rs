@@ -153,6 +153,10 @@ struct RenewalPlan {
 }
 
 impl RenewalPlan {
+    /// Plans when to renew a lease, and when to report it as lost. The notice is the time between
+    /// that report and the deadline, in which the work can stop; `stop_before` is the notice that
+    /// the application asked for.
+    ///
     /// By default the renewal starts after a third of the TTL, and has another third to succeed.
     ///
     /// The times count from the request that yielded the deadline, so a slow response does not
@@ -350,6 +354,7 @@ impl KeepAlive {
         loop {
             let renewal = async {
                 sleep_until(send_at).await;
+                // Space the retries, so that an error that returns at once causes no busy loop.
                 send_at = since_boot() + client.resend_interval / 2;
                 Box::pin(renew_all(client.clone(), Arc::clone(&self.lease_ids))).await
             };
@@ -370,6 +375,7 @@ impl KeepAlive {
                 Err(ClientError::Refused(problem)) if has_lease_ended(&problem) => {
                     return Err(Loss::Ended(problem));
                 }
+                // The lease may still be held after any other error, so retry until `lost_at`.
                 Err(error) => error,
             };
             last_error = Some(error.to_string());

@@ -26,7 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Renews new leases if little of their local deadline `trust` is left, and returns the
-    /// deadline. Fails for a late grant, and releases nothing.
+    /// deadline. Fails for a late grant, whose guard would report a loss at once, and releases
+    /// nothing. `stop_before` is how long before the deadline a guard reports the loss.
     pub(crate) async fn confirm_grant(
         &self,
         leases: &[Lease],
@@ -74,6 +75,8 @@ impl Client {
         error: ClientError,
         wait_until: Duration,
     ) -> Result<(), ClientError> {
+        // Only a late grant, whose lock was already lost when it arrived, is worth another attempt.
+        // For any other error, zero puts the time for retries in the past.
         let retry_until = if error.is_late_grant() {
             wait_until.saturating_add(self.options.deadline)
         } else {
@@ -90,6 +93,8 @@ impl Client {
             return Ok(());
         }
         match error {
+            // The cluster reports an expired grant as `lease-gone`. Every late grant must reach the
+            // caller as `ClientError::Unknown`, which the other kind already is.
             ClientError::Refused(_) if error.is_late_grant() => {
                 Err(ClientError::late_grant(&error.to_string()))
             }

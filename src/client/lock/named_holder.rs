@@ -141,6 +141,8 @@ impl HolderClient {
         let mut may_queue_again = request.request.request_id.is_none();
         let mut request = self.with_holder_name(request);
         request.request.grace_ms.get_or_insert(GRACE_MS);
+        // The holder's leases may stem from an earlier request. `Application` keeps the time in the
+        // queue out of their local deadline.
         let mut id_source = IdSource::Application;
         let mut had_late_grant = false;
 
@@ -177,6 +179,8 @@ impl HolderClient {
                         Err(error) => return Err(error.into()),
                     }
                 }
+                // The grant expired before a node could respond. `discard_grant` fails if there is
+                // no time for another attempt.
                 Ok(Err(failure)) if may_queue_again && failure.error.is_late_grant() => {
                     self.client.discard_grant(&[], failure.error, deadline).await?;
                     had_late_grant = true;
@@ -184,6 +188,8 @@ impl HolderClient {
                 Ok(Err(failure)) => {
                     let has_dropped_out = has_lost_queue_position(&failure);
                     if !has_dropped_out || !may_queue_again || since_boot() >= deadline {
+                        // After a late grant, its own lock-delay or minimum hold time may block the
+                        // lock, so the error must not blame another holder.
                         let late_grant =
                             failure.error.after_late_grant().filter(|_| had_late_grant);
                         return Err(late_grant.map_or(failure, AcquireError::from));

@@ -89,6 +89,8 @@ impl Client {
             {
                 Ok(None)
             }
+            // The grant expired before a node could respond. Report that as `Unknown`, like any
+            // grant that is lost when it arrives.
             Err(failure) if failure.error.is_late_grant() => {
                 Err(ClientError::late_grant(&failure.error.to_string()))
             }

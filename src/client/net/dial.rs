@@ -60,6 +60,7 @@ where
 
         // The next attempt starts after the delay, or as soon as another one has failed.
         let Ok(finished) = timeout(ATTEMPT_DELAY, attempts.join_next()).await else { continue };
+        // No attempt is in flight and none was started, so every address has failed.
         let Some(joined) = finished else { return Err(last_error) };
         match joined? {
             Ok(stream) => return Ok(stream),

@@ -189,7 +189,8 @@ impl Client {
         Ok(response)
     }
 
-    /// Sends a hedged request. Also returns whether another copy of it may still take effect.
+    /// Sends a request to the preferred node, and copies to further nodes while it is slow
+    /// (hedging). Also returns whether another copy of it may still take effect.
     pub(crate) async fn send_hedged(
         &self,
         request: &ApiRequest<'_>,
@@ -201,6 +202,7 @@ impl Client {
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
         hedge_config.wait_ends_at = request.wait_ends_at;
         hedge_config.is_local = request.is_local();
+        // Renewals, releases and failure reports are also resent to every node at an interval.
         if request.lane == Lane::Holding {
             hedge_config.resend_interval = Some(self.resend_interval);
         }
@@ -266,7 +268,8 @@ impl Client {
     }
 
     /// Sends a request over the node's multiplexed connection. Returns `None` if there is no such
-    /// connection, or if the request is not eligible for it.
+    /// connection, or if the request is not eligible for it. Nothing was sent then, and the caller
+    /// uses a dedicated connection.
     pub(crate) async fn send_multiplexed(
         &self,
         request: &ApiRequest<'_>,
@@ -390,6 +393,8 @@ impl Client {
                 Err(error) => error,
             };
 
+            // A 429 for the request rate is retried after a pause, if there is time. The node is
+            // healthy, so it keeps its rank.
             if let AttemptError::Busy(response) = &error
                 && attempt_log.pause_for_rate(node, response, &hedge_config)
             {
@@ -439,6 +444,8 @@ impl Client {
         match timeout_at(deadline, exchange).await {
             Ok(response) => self.classify(response?),
             Err(_elapsed) => {
+                // The silence may mean a lost quorum, which error messages then mention. The node
+                // may have received the request, so the outcome is unknown.
                 self.nodes.quorum_hint.record_silence();
                 Err(AttemptError::Ambiguous(no_response_message(started_at)))
             }

@@ -444,7 +444,7 @@ impl<F> HedgedCall<'_, F> {
 
     /// Starts the next attempt, unless it has to be postponed or there is none to start.
     fn start_attempt(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
-        // The node would reject the request again.
+        // After a 429 for the request rate, the node rejects the request until the pause ends.
         let pause_ends_at = self.attempt_log.rate_pause.ends_at;
         if pause_ends_at.is_some_and(|ends_at| now < ends_at) {
             self.next_attempt_at = pause_ends_at;
@@ -577,6 +577,7 @@ impl<F> HedgedCall<'_, F> {
                 // Later requests try this node first, unless another node is the known leader.
                 self.winner = Some(node);
                 self.nodes.promote(node);
+                // A response disproves a lost quorum, unless the node gave it without a leader.
                 if !self.config.is_local {
                     self.nodes.quorum_hint.clear();
                 }
@@ -602,7 +603,8 @@ impl<F> HedgedCall<'_, F> {
                 // The node has responded, so it accepts the client certificate.
                 self.is_certificate_accepted = true;
 
-                // The node is healthy, so the retry starts a new round there.
+                // A 429 for the request rate is retried after a pause, if there is time. The node
+                // is healthy, so the retry starts a new round there.
                 if self.attempt_log.pause_for_rate(node, &response, &self.config) {
                     self.nodes.promote(node);
                     self.tried_this_round.clear();
@@ -729,8 +731,9 @@ impl<F> Drop for HedgedCall<'_, F> {
                 continue;
             }
 
-            // A caller with a very short timeout never gives a hung node a fair time, so its
-            // consecutive cancellations are added up.
+            // Without a winner, the call was cancelled or has failed. A caller with a very short
+            // timeout never gives a hung node a fair time, so its consecutive cancellations are
+            // added up.
             let unresponsive_since = if self.winner.is_some() {
                 attempt.started_at
             } else {

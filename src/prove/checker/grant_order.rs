@@ -26,6 +26,7 @@ pub(super) fn check_grant_order(grants: &[&GrantFacts]) -> Result<(), String> {
     for grant in grants {
         // A grant cannot take effect before it was requested.
         clock = clock.max(grant.called_at);
+        // Assume that each lease ends as early as it can, which leaves the most room for grants.
         holders.retain(|(earliest_end, _)| *earliest_end > clock);
 
         // While the grant conflicts, wait for the holder whose lease can end first.

@@ -35,7 +35,8 @@ fn find_rejected_requests(operations: &[Operation]) -> BTreeMap<u64, &Operation>
     for operation in operations {
         let Call::Acquire { request, .. } = &operation.call else { continue };
         match &operation.outcome {
-            // A rejection such as `lease-gone` implies that the request was granted earlier.
+            // A rejection such as `lease-gone` (`is_gone`) implies that the request was granted
+            // earlier, so it counts as possibly applied.
             Outcome::Failed(rejection) if !rejection.is_gone() => {
                 let last_rejection = last_rejections.entry(*request).or_insert(operation);
                 if last_rejection.returned_at < operation.returned_at {

@@ -125,6 +125,7 @@ impl<'a> LockWrites<'a> {
 
         // Each value is written only once, so it identifies its write.
         let write = match self.by_value.get(&value) {
+            // A write that was sent only after the read returned cannot be its source.
             Some(write) if write.operation.called_at <= read.returned_at => write,
             Some(_) | None => return Err("shows what no client had written".to_owned()),
         };

@@ -224,6 +224,7 @@ fn apply_release(grant: &mut GrantFacts, release: &Operation) {
             }
             grant.record_gone(release);
         }
+        // The lease had already ended. Any other outcome does not show whether it was held.
         Outcome::Failed(rejection) if rejection.is_gone() => grant.record_gone(release),
         Outcome::Failed(_) | Outcome::Unknown(_) => {}
     }

@@ -69,6 +69,7 @@ pub(super) fn apply_other_clients(grants: &mut GrantMap<'_>, operations: &[&Oper
                     lock_grants.apply_read(grants, operation, state);
                 }
             }
+            // Any outcome is passed on, because a rejected fence check is evidence too.
             (Call::Fence { lock, token }, _) => {
                 if let Some(lock_grants) = locks.get(lock.as_str()) {
                     lock_grants.apply_fence_check(grants, operation, *token);
@@ -152,6 +153,7 @@ impl<'a> LockGrants<'a> {
             }
 
             let is_listed = state.holders.iter().any(|(token, _)| *token == grant.token);
+            // The grant stays in `live`: a later read that overlaps this one may return earlier.
             if !is_listed {
                 grant.record_gone(read);
             }

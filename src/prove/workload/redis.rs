@@ -166,6 +166,8 @@ async fn acquire(
         Ok(token) => Outcome::Ok(Response::Granted {
             tokens: vec![*token],
             waited_ms: 0,
+            // A deadline at `returned_at` tells the checker that the client never relied on the
+            // lease, because the response came too late.
             local_deadline: local_deadline.max(returned_at),
         }),
         Err(outcome) => outcome.clone(),

@@ -103,7 +103,8 @@ pub(super) struct LockHistory<'a> {
     by_session: BTreeMap<u64, Vec<usize>>,
 }
 
-/// Builds the history of each lock that was granted at least once.
+/// Builds the input of the linearizability search for each lock that was granted at least once.
+/// Operations on other locks are skipped.
 pub(super) fn by_lock<'a>(
     records: &Records,
     grants: &'a GrantMap<'_>,
