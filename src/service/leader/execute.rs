@@ -271,6 +271,8 @@ impl LeaderService {
     }
 
     /// Waits until the waiter is woken or detached, or this node can no longer serve it.
+    /// A leader that still serves signals a leadership change when it has regained its quorum and
+    /// detached all waiters. The result is then `Detached`, and the caller attaches again.
     async fn wait(
         &self,
         waiter: &mut Waiter<'_>,

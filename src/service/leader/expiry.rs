@@ -117,6 +117,8 @@ impl LeaderService {
             // entry.
             let token_due = self.access.credentials.next_expiry(pending.last_entry_at);
             let next_due = [pending.next_due, token_due, eviction_due].into_iter().flatten().min();
+            // The state machine does not know that tokens expire, so it asks for no periodic
+            // `Advance` on their behalf. Without one, a leader change would extend their life.
             let advance_interval = match pending.advance_interval {
                 None if token_due.is_some() => Some(IDLE_ADVANCE_INTERVAL),
                 interval => interval,

@@ -63,6 +63,7 @@ impl LeaderService {
         name: &LockName,
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
+        // Read before the first command, which may grant the lock to waiters that must keep it.
         let latest_token = self.tokens_of(name).pop();
         let mut response = self.execute(command).await?;
         // A rejected command has ended nothing, and leaves nothing to continue.

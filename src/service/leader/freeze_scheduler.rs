@@ -166,6 +166,7 @@ impl LeaderService {
             return Ok(ScheduleResponse::Rejected(ScheduleError::TooLarge));
         }
 
+        // A replacement has taken over the id of the former schedule, and overwrites its record.
         let key = key_of(&plan.id);
         let precondition = match former {
             Some(_) => RecordPrecondition::Anything,
@@ -350,6 +351,7 @@ impl LeaderService {
 
     /// Executes the next step of a schedule, if one is due. The caller must hold `schedule_mutex`.
     /// Returns the rejection label if the state machine rejects the freeze.
+    /// `None` means that the step has succeeded, or that none was due.
     async fn reconcile(&self, id: &str, now_ms: u64) -> Result<Option<&'static str>, ServiceError> {
         // Reload the record, which may have changed while the caller waited for the mutex.
         let Some(stored) = self.access.schedules().get(id) else { return Ok(None) };

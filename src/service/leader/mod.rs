@@ -166,6 +166,8 @@ impl LeaderService {
         Box::pin(self.authorize_and_execute(credential_id, request))
     }
 
+    /// Checks that the caller may send a request and that this node can serve it, and passes it to
+    /// its handler. `credential_id` is `None` for an anonymous caller and for a node's own request.
     async fn authorize_and_execute(
         &self,
         credential_id: Option<&str>,

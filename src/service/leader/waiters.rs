@@ -168,6 +168,8 @@ impl Waiter<'_> {
 }
 
 impl Drop for Waiter<'_> {
+    /// Unregisters the request. Unless `settle` has cleared `detaches_on_drop`, the client has
+    /// gone, and the lease is detached: it keeps its queue position only for a grace period.
     fn drop(&mut self) {
         let lease_id = self.lease_id;
         let is_closed = self.waiters.table().is_closed.remove(&self.request_lease_id) == Some(true);
@@ -177,6 +179,8 @@ impl Drop for Waiter<'_> {
         if !was_last || !self.detaches_on_drop {
             return;
         }
+        // The grace period is short if the gateway has reported that the client closed its
+        // connection. Below this feature level, the cluster has no command for that.
         let detach = if is_closed && self.replicator.writes_level(LEVEL_OF_CLOSED_CONNECTIONS) {
             Operation::DetachClosed { lease_id }
         } else {

@@ -81,6 +81,7 @@ impl Service {
         self.catch_up_within(context).await?;
         let now = self.lease_time_for(context, &request).await?;
         match self.verdict(caller, &request, now) {
+            // `AllowNow` holds only for the latest state, which this node has after the catch-up.
             Verdict::Allow | Verdict::AllowNow => Ok(request),
             // The state can still change, so the request is replaced by a form that is safe even
             // then, such as an attach instead of an acquire.
@@ -113,6 +114,7 @@ impl Service {
         has_id: impl Fn(&Payload) -> bool,
     ) -> Result<Option<RequestContext>, ServiceError> {
         let caller = &context.caller;
+        // Only a caller with a JWT that is no longer fully valid has a restriction.
         let Some(restriction) = caller.restriction() else { return Ok(Some(context.clone())) };
         let Some(jwt) = caller.jwt() else { return Ok(Some(context.clone())) };
 

@@ -119,6 +119,7 @@ impl Service {
             restriction = Some(JwtRestriction::ClocksDisagree);
         }
 
+        // Lets a later verification notice that an extension which made the JWT valid is gone.
         let valid_at_ms = restriction.is_none().then_some(now.earliest_ms);
         let presented = PresentedJwt::new(text, jwt, generation, valid_at_ms);
         Ok(Caller::of_workload(identity, presented, restriction))

@@ -114,6 +114,7 @@ impl Service {
         };
         match result {
             Ok(response) => Ok(response),
+            // The batch may have applied the command, so the error must not claim otherwise.
             Err(error) if is_ambiguous => Err(error.after_ambiguous_attempt().into()),
             Err(error) => Err(error.into()),
         }
@@ -137,10 +138,13 @@ impl Service {
         if context.caller.can_only_continue() {
             return None;
         }
+        // A leader of an earlier release skips some checks for the commands of a batch.
         if !is_checked_in_batch(request, |level| self.is_at_level(level)) {
             return None;
         }
 
+        // A wait would delay the whole batch, so an acquire joins it only without its wait, and
+        // only if the lock looks available. `propose` declines if the batch is another caller's.
         let may_wait = queueing.is_some();
         let batched = if may_wait { self.without_needless_wait(command)? } else { command.clone() };
         let result = batch.propose(context, batched).await?;

@@ -78,6 +78,8 @@ impl Service {
         }
     }
 
+    /// Reads the keys of a transaction at the leader, and restricts its writes to that state. After
+    /// `None`, the caller retries the read. After `Unavailable`, it sends the write unchanged.
     async fn read_keys_of(
         &self,
         leader: NodeId,
@@ -101,12 +103,17 @@ impl Service {
         }
     }
 
+    /// Turns a force release of all holders into releases by fencing token, so that a delayed copy
+    /// cannot end a later grant. After `None`, the caller retries the read. After `Unavailable`, it
+    /// sends the force release unchanged.
+    ///
     /// The caller may lack the permission to inspect the lock, so this reads the local state.
     async fn read_tokens_of(&self, name: &LockName, force_release: &Command) -> Option<Condition> {
         if !self.catch_up().await {
             return None;
         }
 
+        // One holder more than the limit is enough to show that the limit is exceeded.
         let lock = self.replicator.with_machine(|machine| machine.lock(name, TOKENS_MAX + 1, 0));
         let Some(first_holder) = lock.holders.first() else {
             let outcome = Outcome::ForceReleased(Vec::new());
@@ -129,6 +136,8 @@ impl Service {
 }
 
 /// Restricts each blind write of a transaction to the state of its key in `views`.
+/// A blind write changes its key whoever holds it, so a delayed copy could hit the next holder.
+/// Returns the transaction to send (`Added`), or the response if none is needed (`NoEffect`).
 fn txn_condition(txn: &Txn, views: Vec<KeyView>, now: LeaseTime) -> Condition {
     let mut conditional = txn.clone();
     for (op_index, (op, view)) in (0..).zip(conditional.ops.iter_mut().zip(views)) {
@@ -186,7 +195,9 @@ fn is_txn_conflict(txn: &Txn, received: &RpcResponse) -> bool {
 }
 
 /// Merges the results of the force releases by token. Returns `None` if none of them ended a grant.
+/// The holders have then changed since they were read, and the caller starts over.
 fn merge_force_releases(received: RpcResponse) -> Result<Option<RpcResponse>, ServiceError> {
+    // The count matters only if the response is no batch, and then yields a single error.
     let RpcResponse { now, body: results } = split_response(Ok(received), 1);
     let is_not_applied =
         |result: &BatchedResult| result.as_ref().is_err_and(ServiceError::is_not_applied);

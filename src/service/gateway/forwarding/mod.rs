@@ -172,6 +172,7 @@ impl PendingRequest<'_> {
             response.body,
             ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseUnknown))
         );
+        // `resumed` has the original acquire while an attach is sent in its place.
         let Some(acquire) = self.resumed.take_if(|_| is_lease_unknown) else {
             return Some(self.after_ambiguous_attempt(response, may_still_arrive));
         };
@@ -609,6 +610,8 @@ impl Service {
 
     /// Like [`Self::forward`], for a write that has only the name of its lock. It is restricted to
     /// the grant that the lock has while the client is connected (see [`conditions`]).
+    /// After `CONFLICTS_MAX` conflicts, it is sent without that condition, so that it cannot starve
+    /// on a key that many clients overwrite.
     async fn forward_by_name(
         &self,
         leader: NodeId,
@@ -635,6 +638,7 @@ impl Service {
             // that the protocol's task can cancel the request first.
             yield_now().await;
             let may_send = self.may_send(pending).await;
+            // Nothing was applied. The caller retries after `NoLeader`, unless the client is gone.
             let Some(condition) = condition.filter(|_| may_send) else {
                 return Err(ServiceError::NoLeader);
             };
@@ -646,6 +650,7 @@ impl Service {
                 Condition::Unavailable => return self.forward(leader, pending, leadership).await,
             };
             let response = self.send_to(leader, pending, request).await?;
+            // `None` is a conflict: the lock has changed since the read, and nothing was applied.
             match conditions::to_client_response(write, response)? {
                 Some(response) => return Ok(response),
                 None => conflicts += 1,

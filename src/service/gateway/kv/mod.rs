@@ -173,6 +173,8 @@ impl Service {
         let stops = request.disconnect_policy() != DisconnectPolicy::Continue;
         let mut results = batch::split_response(self.call_as(context, request).await, count).body;
 
+        // A batch that was stopped unsent fails with `NoLeader`. A transaction that outlives its
+        // client, such as a release by value, must be sent even then.
         let has_stopped = stops && context.is_cancelled();
         for (copy, result) in copies.into_iter().zip(&mut results) {
             let Some(txn) = copy else { continue };
@@ -309,6 +311,7 @@ impl Service {
     }
 
     /// Proposes writes in one transaction, on the precondition that all keys are unchanged.
+    /// After `Conflict(None)`, the caller must read the keys again. `Conflict(Some(_))` has them.
     async fn commit(
         &self,
         context: &RequestContext,
@@ -348,6 +351,7 @@ impl Service {
     /// Among hundreds of keys, some change all the time, and a new run of the closure can outlast
     /// the leader's latches. A part that conflicts is therefore proposed again at once, without the
     /// TTLs that are no longer [valid](RenewalStatus).
+    /// Returns `Conflict(None)` if the closure that has chosen the TTLs must run again.
     async fn renew(
         &self,
         context: &RequestContext,

@@ -48,6 +48,7 @@ impl Service {
         let permission_errors = self.missing_permissions(caller, lock, &command);
         let is_permitted = permission_errors.is_empty();
 
+        // The obstacles come from the local state, so wait until it agrees with the leader's.
         let view = match self.synchronized_view(context, lock).await {
             Ok(view) => view,
             // A caller that may neither acquire nor inspect the lock learns nothing about it.

@@ -211,6 +211,7 @@ impl Service {
     async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
         let TypedQuery { query, decoder } = typed::history(lock.name.clone(), None, SHARED_MAX);
         let response = query_local(self.replicator.as_ref(), &query).await;
+        // Without a history, a loss cannot be ruled out.
         let Ok(RpcResponse { body: page, .. }) = decoder.of(response) else { return false };
 
         // On a busy cluster, the grant of a long hold may already be evicted from the history. The

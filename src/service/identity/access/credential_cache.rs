@@ -371,6 +371,7 @@ impl CredentialCache {
 
         let stale =
             self.replicator.with_machine(|machine| StaleRecords::since(current.revision, machine));
+        // This compares with the old credentials, so it must precede the update.
         let may_end_streams = current.may_end_streams(&stale);
         // Copy-on-write: clones the snapshot only if another caller still holds it.
         Arc::make_mut(&mut current).update(&stale);

@@ -109,6 +109,8 @@ impl Access {
     }
 
     /// Like [`Self::valid_credential`], with the credential's account.
+    /// Returns `None` while authentication is disabled, and fails if the caller has no credential
+    /// that is still valid.
     pub(crate) fn valid_identity(
         &self,
         caller: &Caller,
@@ -154,6 +156,8 @@ impl Access {
     /// work.
     fn verify_again(&self, jwt: &PresentedJwt, credential_id: &str) -> Result<(), ServiceError> {
         let credentials = self.credentials.current();
+        // The closure runs only if credentials or keys have changed. A JWT with multiple audiences
+        // may then match another credential, for which the caller has not authenticated.
         let verified = jwt.verified_in(credentials.generation, |text| {
             let (identity, verified) = credentials.verify_jwt(text)?;
             if identity.credential.id != credential_id {
@@ -168,6 +172,7 @@ impl Access {
             return Err(JwtRestriction::Expired.into());
         }
 
+        // Expiry alone is no error here, because an expired JWT may continue work for a while.
         let now_ms = self.cluster_clock.estimate_ms(self.replicator.as_ref());
         if now_ms >= verified.continues_until_ms() {
             return Err(verified.restriction_at(now_ms).unwrap_or(JwtRestriction::Expired).into());

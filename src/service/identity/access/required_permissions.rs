@@ -60,6 +60,8 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
         if needs_force {
             require(credential, &[Action::Force], scope_of(name))?;
         }
+        // An acquire may create a freeze. That needs `force` if it covers names that the Redis
+        // clients of all teams share.
         if matches!(command.operation, Operation::Acquire(_)) {
             check_shared_freeze(credential, name)?;
         }

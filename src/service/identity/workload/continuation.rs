@@ -248,6 +248,7 @@ impl Continuation<'_> {
     /// A retry is allowed. Otherwise `by_name` may return a replacement that only continues what
     /// the JWT's run (the CI job or pod to which it was issued) already holds or waits for. The
     /// state machine rejects that replacement if the run has lost the lock in the meantime.
+    /// `AllowNow` and `Replace` are valid only if the examined state is the latest.
     fn decide_new_work(
         &self,
         operation: &Operation,
@@ -525,6 +526,7 @@ impl Continuation<'_> {
     /// Returns the form in which an expired JWT may hand its lock over to a successor lease, if
     /// there is one. The successor may belong to a named holder, whose TTL also applies to its
     /// other leases.
+    /// With `None`, the caller rejects the request unless it is a retry.
     fn hand_over(&self, request: &HandOver) -> Option<Operation> {
         // `may_hand_over` checks that the successor's TTL does not prolong the hold.
         let Some(ReceivingHolder { id: holder, ttl }) = request.holder.as_deref() else {
@@ -550,6 +552,7 @@ impl Continuation<'_> {
             if !self.has_any_of(&leases) {
                 return None;
             }
+            // An expired JWT must not prolong the leases that the holder already has.
             if ttl.affects_other_leases() && !self.extends_no_ttl(holder, *ttl, &leases) {
                 return None;
             }

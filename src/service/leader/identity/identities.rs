@@ -90,6 +90,7 @@ impl LeaderService {
         // The new administrators are written first, so that there is one at every moment.
         let now = self.replicator.lease_now();
         plan.written.sort_by_key(|credential| !is_valid_admin(credential, now));
+        // A request that changes no credential cannot remove the last administrator.
         let changes_credentials = !plan.written.is_empty() || !plan.revoked_ids.is_empty();
         if changes_credentials && !plan.leaves_admin(&credentials.index, now) {
             return Err(CredentialError::LastAdmin);
@@ -104,6 +105,7 @@ impl LeaderService {
         plan.identity_records.sort_by_key(|(_, value)| value.is_some());
         let added = request.edits.iter().filter(|edit| !stored.contains_key(&edit.name)).count();
         let deleted = plan.identity_records.iter().filter(|(_, value)| value.is_none()).count();
+        // A request that adds no identity is accepted even above the limit.
         if added > 0 && stored.len() + added > IDENTITIES_MAX + deleted {
             return Err(CredentialError::Invalid(format!(
                 "a cluster stores the settings of at most {IDENTITIES_MAX} identities; remove \

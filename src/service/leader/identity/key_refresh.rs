@@ -117,6 +117,7 @@ impl LeaderService {
                 _ = scans.tick() => self.issuers_due(),
             };
 
+            // A demand asks for a fetch ahead of time, because a JWT had an unknown key.
             let demands = demands_rx.borrow_and_update();
             for (name, demand) in demands.iter() {
                 if !demand.is_finished {

@@ -68,6 +68,7 @@ impl JoinCheck {
         if token.cluster_id != self.cluster_id {
             return Err(JoinTokenError::OtherCluster);
         }
+        // The id of a removed member is never reused, even if its invitation is still stored.
         if self.is_removed {
             return Err(JoinTokenError::Removed);
         }

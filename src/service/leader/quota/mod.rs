@@ -248,6 +248,7 @@ impl LeaderService {
         receipt: Receipt,
         outcome: Outcome,
     ) -> Result<Outcome, ServiceError> {
+        // Even a rejected command has cost a log entry. Without a quota, this only counts.
         payer.identity.account.spend(Resource::Writes, 1, None);
         if let Outcome::Rejected(Rejection::OverQuota { limit }) = outcome {
             return Err(self.over_quota(payer, command, limit));
