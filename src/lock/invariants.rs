@@ -30,8 +30,9 @@ pub(crate) fn ensure(condition: bool, violation: impl fmt::Display) -> Result<()
     if condition { Ok(()) } else { Err(violation.to_string()) }
 }
 
-/// Checks invariant 7, or invariant 17 for a lease with a payload, whose deadline a write may leave
-/// unchanged.
+/// Checks that a held lease does not expire before its last renewal plus its TTL (invariant 7). A
+/// write may leave the deadline of a lease with a payload unchanged, so such a lease only needs a
+/// deadline exactly if it has a TTL (invariant 17).
 fn check_lifetime(lease: &Lease, held: &GrantState) -> Result<(), String> {
     let promised = lease.own_deadline(held.renewed_at);
     let Some(payload) = lease.attached() else {
@@ -439,7 +440,8 @@ impl Machine {
         ensure(self.request_count() == request_ids, "a request ID refers to no lease or session")
     }
 
-    /// Invariant 10, for the limits of the whole cluster. The counters have been checked.
+    /// Checks that no limit of the whole cluster is exceeded (invariant 10). Relies on the
+    /// counters, which the caller has checked.
     fn check_limits(&self) -> Result<(), String> {
         let limits = self.limits();
 

@@ -167,7 +167,8 @@ impl<K: GeneratedId, V> IdMap<K, V> {
         slot_id
     }
 
-    /// Adds a bucket by splitting an existing one.
+    /// Adds a bucket by splitting an existing one (linear hashing), so that no insertion has to
+    /// rehash the whole map.
     fn grow(&mut self) {
         let new_bucket = self.buckets.len();
         self.buckets.push(NO_SLOT);
@@ -196,6 +197,7 @@ impl<K: GeneratedId, V> IdMap<K, V> {
         self.buckets.set(new_bucket, new_head);
     }
 
+    /// Removes an entry and returns its value. Each bucket is a linked list of nodes.
     pub(crate) fn remove(&mut self, id: &K) -> Option<V> {
         let bucket = bucket(SearchKey::of(*id), self.buckets.len());
 

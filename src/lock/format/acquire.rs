@@ -121,6 +121,8 @@ pub(super) fn write_acquire<W: SerializeTuple>(
     let AcquireExtras { options, holder, take_over, any_count, job_start, encoding: _ } = &**extras;
     write_options(writer, options)?;
 
+    // Newer options are a list of tagged values. Their encoding has all optional fields, whereas
+    // the other encodings have either the extended fields or the start of a job, or neither.
     let tagged = TaggedOption::all_of(options);
     if !tagged.is_empty() {
         return writer.serialize_element(&(holder, take_over, any_count, job_start, tagged));
@@ -198,6 +200,8 @@ pub(super) fn read_list_acquire<'de, R: SeqAccess<'de>>(
     if encoding == CommandEncoding::AcquireTagged {
         (extras.holder, extras.take_over, extras.any_count, extras.job_start) = read(reader)?;
         read_tagged_options(reader, &mut extras.options)?;
+        // The rules of a scheduled job support no named holder, take-over or count, so no encoder
+        // writes this combination.
         if is_extended(&extras) && extras.job_start.is_some() {
             return Err(R::Error::custom("the start of a scheduled job has an extended field"));
         }

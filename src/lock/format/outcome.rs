@@ -38,6 +38,8 @@ enum OutcomeEncoding {
 }
 
 impl Serialize for Outcome {
+    /// Writes the tag of an outcome, and then its fields. Grants and queue positions have one tag
+    /// for a single item and another for a list.
     fn serialize<S: Serializer>(&self, writer: S) -> Result<S::Ok, S::Error> {
         use OutcomeEncoding as Tag;
 
@@ -92,6 +94,8 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
         f.write_str("an outcome")
     }
 
+    /// Reads the tag of an outcome, and then its fields. Grants and queue positions have one tag
+    /// for a single item and another for a list.
     fn visit_seq<R: SeqAccess<'de>>(self, mut reader: R) -> Result<Outcome, R::Error> {
         use OutcomeEncoding as Tag;
 

@@ -77,6 +77,8 @@ impl Run {
     }
 }
 
+/// Classifies a run, which is a grant whose work is over. A result that a failure report has stored
+/// in the metadata takes precedence over the way in which the grant ended.
 fn result_of(grant: &PastGrant) -> RunResult {
     match grant.metadata.get(RESULT_KEY) {
         Some(result) if result == Failure::Stopped.as_str() => return RunResult::Stopped,
@@ -84,7 +86,8 @@ fn result_of(grant: &PastGrant) -> RunResult {
         None => {}
     }
 
-    // A client of release 0.3.0 keeps a lock with this key alone.
+    // A run without an end still holds its lock, because its work has failed. So did a kept lock,
+    // however it ended later. A client of release 0.3.0 marks that with `KEPT_KEY` alone.
     let is_kept = grant.metadata.get(KEPT_KEY).is_some();
     let Some(end) = grant.end.as_ref().filter(|_| !is_kept) else { return RunResult::Failed };
     match end.end_reason {

@@ -38,6 +38,8 @@ impl Machine {
             return obstacles;
         }
 
+        // A freeze or a newer build would hide other obstacles, such as a holder. Look for those
+        // with a request that overrides both, and then test the two separately.
         obstacles.extend(self.obstacle_despite_override(acquire));
 
         let options = acquire.options().cloned().unwrap_or_default();

@@ -134,7 +134,7 @@ impl Machine {
         request.granted(grants)
     }
 
-    /// Grants one lock of a granted request. Returns `None` if no token is left for it.
+    /// Grants one lock of a request that `decide` has accepted. Returns `None` if no token is left.
     #[inline]
     fn grant_claim(
         &mut self,

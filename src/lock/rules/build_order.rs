@@ -323,6 +323,8 @@ impl Machine {
         let pipeline = options.pipeline.as_ref();
         let sequence = BuildSequence::new(&lease.name, pipeline);
 
+        // The stored number rejects older builds, so only an override may lower it. Older feature
+        // levels store the number of every grant.
         let is_older = self.newest_build_of(&lease.name, pipeline) > Some(build);
         if is_older && !options.overrides() && ctx.rules.stores_builds_on_claim() {
             return;

@@ -336,7 +336,8 @@ impl<'a> CycleSearch<'a> {
     }
 
     /// Returns the leases that must end before the claim can be granted: holders in token order,
-    /// then waiters in queue order. Returns nothing once the search has reached its limit.
+    /// then waiters in queue order. Returns nothing once the search has reached its limit, so that
+    /// a cycle may be missed but is never invented.
     fn blocking_leases(&mut self, edge: &WaitForEdge<'_>) -> Vec<LeaseId> {
         let machine = self.machine;
         // A lock that is not in the table is free.

@@ -113,7 +113,8 @@ impl Machine {
     }
 
     /// Returns the most that a request could add to its account, or `None` if it is a duplicate.
-    /// Freezes and builds are not included.
+    /// The leader skips its checks for a duplicate, whose client needs the original result. Freezes
+    /// and builds are not included.
     pub fn demand(&self, operation: &Operation, account: AccountId) -> Option<AccountUsage> {
         if self.is_duplicate(operation, self.rules()) {
             return None;
@@ -219,6 +220,7 @@ impl Machine {
                 let closed = closed.saturating_sub(self.counted_again(account.id, acquire, rules));
                 let used = usage.leases.saturating_add(closed);
                 let added = acquire.counted_leases(rules);
+                // `exceeded` returns `None` if the leases fit, so `?` accepts the request.
                 exceeded(limit, used, added)?;
 
                 // A pipeline at its quota must still be able to run a command under a lock that it

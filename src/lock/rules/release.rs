@@ -310,6 +310,7 @@ impl Machine {
 
         // Other clients see grants, not leases. For them nothing ends until the last lease does.
         if grant_continues {
+            // A kept lease, which held the lock after a failure, has left its named holder.
             if lease.is_kept() {
                 self.leave_kept_grant(lease_id, &lease, ctx);
             } else {

@@ -224,7 +224,8 @@ impl Machine {
         self.check_no_recent_tick(request).is_err_and(|for_tick| for_tick == *rejection)
     }
 
-    /// Records the grant of a claim as the run of its lock's tick.
+    /// Records the grant of a claim as the run of its lock's tick, which is one due time of a
+    /// schedule. The record rejects other machines that start the same job for that tick.
     fn start_tick(&mut self, claim: &Claim, start: JobStart, tick: Tick) {
         // A start never waits, so an accepted one holds its locks.
         let Some(lease) = self.live_lease(claim.lease_id) else { return };

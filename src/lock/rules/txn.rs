@@ -408,7 +408,9 @@ impl Machine {
         }
     }
 
-    /// Creates a grant, replacing the lease `overwritten` if there is one.
+    /// Creates a grant with a payload, replacing the lease `overwritten` if there is one. `link`
+    /// names the holder with which the grant ends. `is_in_group` is set if the transaction creates
+    /// several grants.
     fn put(
         &mut self,
         name: &LockName,
@@ -420,6 +422,7 @@ impl Machine {
     ) -> TxnOpResult {
         // The plan has counted the fencing tokens, but an earlier put on a freeze may have used up
         // more, by granting waiters.
+        // The token is taken first, so that the old lease stays if none is left.
         let Some(token) = self.next_token() else { return TxnOpResult::Unchanged };
 
         // A put that keeps the TTL continues with the deadline of the lease that it overwrites.

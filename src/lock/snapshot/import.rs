@@ -289,6 +289,8 @@ impl Machine {
         Ok(())
     }
 
+    /// Adds the named holders and all leases of a snapshot. Locks and sessions must have been
+    /// imported, because the leases refer to them.
     fn import_holders_and_leases(
         &mut self,
         holders: BTreeMap<HolderId, HolderRow>,
@@ -392,7 +394,7 @@ impl Machine {
             };
             // An offset fits into 8 bits, because `from_rows` rejects a larger chunk.
             for (tombstone, offset) in chunk.iter().zip(0..=u8::MAX) {
-                // `Answers` has exactly the tombstones with a request id.
+                // The log `RequestTombstones` has exactly the tombstones with a request id.
                 if tombstone.request_id().is_some() != (kind == LogKind::RequestTombstones) {
                     return Err(wrong_kind(&kind.row_key(number)));
                 }

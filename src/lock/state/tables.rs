@@ -104,6 +104,7 @@ impl Tables {
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
 
+        // A claim for permits must specify the same limit as the other claims of its lock.
         let Some(limit) = enforced_limit(lock, lease.mode) else { return false };
 
         let inserted = match &lease.state {
@@ -182,7 +183,7 @@ impl Tables {
         self.leases.remove(&lease_id)
     }
 
-    /// Reverses [`Self::join`].
+    /// Removes a lease from its lock and from the indexes, but not from `leases`. Reverses `join`.
     fn leave(&mut self, lease_id: LeaseId, slot_id: SlotId) {
         let Some(lease) = self.leases.at(slot_id).must_exist() else { return };
 

@@ -241,6 +241,7 @@ pub struct Limits {
 }
 
 impl Default for Limits {
+    /// Returns the limits that the constants of this module define.
     fn default() -> Self {
         Self {
             queue_length_max: QUEUE_LENGTH_MAX,

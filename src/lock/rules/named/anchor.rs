@@ -127,7 +127,8 @@ impl Machine {
             return if lease.is_kept() { None } else { Some(lease) };
         }
 
-        // The leases with an explicit name share one grant, so prefer that.
+        // The leases with an explicit name share one grant, so prefer that. Otherwise join an
+        // inherited command, unless its grant is kept after a failure.
         let explicit = self.held_by(holder, name).find(|lease| !lease.is_inherited());
         explicit.or_else(|| {
             self.held_by(holder, name).find(|lease| self.kept_lease_beside(lease).is_none())

@@ -114,6 +114,7 @@ impl Machine {
         // A retry has passed these checks before, and must not undo a later change of the TTL.
         if !is_retry {
             match existing {
+                // Having the lock does not exempt the request from the order of builds.
                 ExistingLeases::Held(_) => self.check_duplicate_build_order(request)?,
                 ExistingLeases::Waiting(_) if request.may_wait() => {}
                 // The holder does not have the locks yet, and this request does not wait.
@@ -182,6 +183,8 @@ impl Machine {
             }
             self.renew(lease_id, ctx)?;
 
+            // Store the build number of this request. Older feature levels store that of the lease
+            // again instead, even for a retry.
             if !rules.stores_requested_builds() {
                 self.record_build(lease_id, ctx);
             } else if !is_retry {

@@ -150,7 +150,9 @@ impl Machine {
 
     /// Adds a waiter to the grant of its anchor. Its client claims the lease by an attach, unless
     /// it waits in the background. `grace_until` is set if its request is detached. Returns `false`
-    /// if the waiter has no anchor.
+    /// if the waiter has no anchor, and so needs a grant of its own.
+    ///
+    /// The anchor is the lease with which the waiter's named holder already has the lock.
     pub(crate) fn join_waiter(
         &mut self,
         lease_id: LeaseId,
@@ -164,6 +166,9 @@ impl Machine {
 
         let now = self.now();
         let is_claimed = lease.is_background();
+        // The lease ends at this time unless its client claims it. A disconnected client has the
+        // rest of its grace period, which older feature levels restart. A connected one gets at
+        // least the default, which is long enough for a failover.
         let claim_until = match grace_until {
             _ if is_claimed => None,
             Some(until) if ctx.rules.continues_grace() => Some(until),
@@ -171,6 +176,7 @@ impl Machine {
         };
         self.edit_lease(lease_id, ctx, |lease| lease.join(&inheritance, now, claim_until));
 
+        // A build number is stored only once its grant is claimed.
         if is_claimed {
             self.record_build(lease_id, ctx);
         }
@@ -200,6 +206,7 @@ impl Machine {
             let leases = self.leases_of_request(&lease_id);
             let joinable =
                 self.group_members(leases).filter(|member| self.may_join(member)).count();
+            // The request needs enough joinable locks, and this lock has to be one of them.
             let joins = joinable >= self.table().needed_by(lease_id) && self.may_join(lease);
 
             // A single-lock waiter that cannot join is unaffected. A multi-lock request that cannot

@@ -148,7 +148,8 @@ impl Machine {
         }
     }
 
-    /// Ends all leases before it serves any queue, so that none of them is granted in between.
+    /// Ends these leases, and then grants their locks to the next waiters. No queue is served
+    /// earlier, so that none of the leases is granted in between.
     pub(crate) fn end_all(
         &mut self,
         leases: &[LeaseId],
@@ -157,7 +158,8 @@ impl Machine {
     ) -> Vec<LeaseEnd> {
         let mut ended = Vec::new();
         for &lease_id in leases {
-            // The end of a grant also ends the requests that wait to join it.
+            // The lease may be gone: the end of a grant also ends the requests that wait to join
+            // it.
             let Some(lease) = self.leases().get(&lease_id) else { continue };
             ended.extend(self.end_lease(lease_id, end_reason_of(lease), None, ctx).must_exist());
         }

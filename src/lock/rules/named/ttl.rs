@@ -46,6 +46,7 @@ impl Machine {
             // `Exempt` concerns only the requested leases, and the others keep their TTL.
             NewHolderTtl::Keep | NewHolderTtl::Exempt => old_ttl,
             NewHolderTtl::Never => None,
+            // The client has specified no TTL.
             NewHolderTtl::Default => old_ttl.or(Some(HolderTtl::DEFAULT)),
             // A request for one lock must not shorten the lifetime of another.
             NewHolderTtl::AtLeast(ttl) if self.has_other_expiring(holder, claims) => {
