@@ -71,7 +71,8 @@ fn leader_reports_and_replaces_corrupt_snapshot() {
 
     // These entries fill the last segment from which the follower could catch up.
     let needed_segment = newest_segment(&cluster, leader);
-    let request = format!(r#"{{"ttl_ms":600000,"metadata":{{"a":"{}"}}}}"#, "x".repeat(4_000));
+    let note = "x".repeat(3_000);
+    let request = format!(r#"{{"owner":"f","ttl_ms":600000,"metadata":{{"note":"{note}"}}}}"#);
     for n in 0..40 {
         assert_eq!(cluster.acquire(&format!("large/{n}"), &request).status, 200);
     }
