@@ -3,7 +3,7 @@
 //! A series exists only while its value is not zero. The number of identities is limited, and their
 //! names need no escaping.
 
-use oarlock_service::identity::usage::report::UsageReport;
+use oarlock_service::access::usage::report::UsageReport;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 

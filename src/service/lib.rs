@@ -34,7 +34,8 @@
 //!
 //! Every node runs both halves, since any node can become the leader. Requests enter the leader's
 //! half only through `serve_as`, whether they are local or forwarded. The modules that both halves
-//! use, such as [`identity`], [`rpc`], [`schedule`] and [`telemetry`], import neither half.
+//! use, such as [`access`], [`identity`], [`rpc`], [`schedule`] and [`telemetry`], import neither
+//! half.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -42,6 +43,7 @@ use futures_util::future::BoxFuture;
 use oarlock_core::ids::{LeaseId, SessionId};
 use tokio::sync::{Semaphore, watch};
 
+use crate::access::Access;
 use crate::gateway::callers::authenticate::InvalidTokenIds;
 use crate::gateway::callers::catch_up::CatchUpRounds;
 use crate::gateway::callers::workloads::NextKeyFetches;
@@ -49,7 +51,6 @@ use crate::gateway::forwarding::pause_detector::ProcessPauseDetector;
 use crate::gateway::streams::queue_positions::QueuePositions;
 use crate::gateway::streams::recent_events::RecentEvents;
 use crate::gateway::work_pool::{Cpu, WorkPool};
-use crate::identity::access::Access;
 use crate::identity::auth::expiry_warnings::LongLivedCredentials;
 use crate::leader::LeaderService;
 use crate::replicator::{Leadership, Replicator};
@@ -58,6 +59,7 @@ use crate::shutdown::ShutdownPhase;
 use crate::telemetry::observer::{CallListener, Observer};
 use crate::wait_estimate::HoldTimes;
 
+pub mod access;
 pub mod diagnostics;
 pub mod gateway;
 pub mod identity;

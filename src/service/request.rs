@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::rpc::messages::REQUEST_DEADLINE;
 
 /// The caller, deadline and cancellation that apply to the service calls of one client request.

@@ -39,7 +39,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::replicator::{
     Backup, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError,
     ReplicationCallbacks, Replicator,

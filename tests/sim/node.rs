@@ -15,7 +15,7 @@ use oarlock_observe::metrics::Metrics;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_service::Service;
-use oarlock_service::identity::access::PresentedCredential;
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::identity::auth::access_token::AccessToken;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;

@@ -36,7 +36,7 @@ const TIMERS: &[&str] = &[
     "src/service/single_node.rs",
     "src/service/identity/accounts/",
     "src/service/gateway/",
-    "src/service/identity/workload/cluster_clock.rs",
+    "src/service/access/cluster_clock.rs",
     "src/protocols/net/",
     "src/protocols/redis/connection.rs",
     "src/storage/",

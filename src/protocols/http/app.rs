@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use oarlock_platform::is_own_socket;
 use oarlock_service::Service;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::admin::status::NodeState;
 use oarlock_service::gateway::forwarding::batching::CommandBatch;
-use oarlock_service::identity::access::caller::Caller;
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::traces::RequestTracer;
 

@@ -10,9 +10,9 @@ use std::net::IpAddr;
 
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Method};
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::callers::upkeep::AcquireIds;
-use oarlock_service::identity::access::PresentedCredential;
-use oarlock_service::identity::access::caller::Caller;
 use oarlock_service::identity::auth::route_actions;
 use oarlock_service::rpc::error::ServiceError;
 

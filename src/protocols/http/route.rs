@@ -4,7 +4,7 @@
 //! fast path needs as well.
 
 use axum::http::Method;
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::identity::auth::permission::Action;
 use oarlock_service::identity::auth::route_actions;
 

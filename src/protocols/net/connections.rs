@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::query::utilization::LimitUsage;
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::identity::accounts::{Charge, Resource, is_within_share};
 use oarlock_service::rpc::error::ServiceError;
 use tokio::sync::Notify;

@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use oarlock_service::identity::access::PresentedCredential;
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::protocol::Peer;

@@ -24,8 +24,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::forwarding::pause_detector::ProcessPauseDetector;
-use oarlock_service::identity::access::caller::Caller;
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

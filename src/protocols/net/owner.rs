@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use oarlock_core::ids::Owner;
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 
 /// Maximum length of the client-supplied part of an owner.
 const NAME_BYTES_MAX: usize = 128;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use oarlock_service::Service;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
-use oarlock_service::identity::access::PresentedCredential;
-use oarlock_service::identity::access::caller::Caller;
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::credential::Quotas;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};

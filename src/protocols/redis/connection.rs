@@ -19,8 +19,8 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use futures_util::future::BoxFuture;
 use oarlock_service::Service;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::kv::OneOrMany;
-use oarlock_service::identity::access::caller::Caller;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

@@ -9,9 +9,9 @@ use oarlock_core::command::{Acquire, AcquireExtras, Claim, Claims, LeaseLifetime
 use oarlock_core::ids::{HolderName, LockName, Metadata, Owner};
 use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
-use oarlock_service::identity::access::PresentedCredential;
-use oarlock_service::identity::access::caller::Caller;
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::credential::Quotas;
 use oarlock_service::identity::auth::permission::Permission;

@@ -16,10 +16,10 @@ use oarlock_core::query::LeaseView;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::identity::access::required_permissions::scope_of;
+use crate::access::required_permissions::scope_of;
+use crate::access::usage::limits;
 use crate::identity::accounts::Resource;
 use crate::identity::auth::route_actions;
-use crate::identity::usage::limits;
 use crate::leader::LeaderService;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{

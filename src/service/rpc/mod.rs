@@ -28,6 +28,7 @@ pub mod batch;
 pub mod command_info;
 pub mod disconnect_policy;
 pub mod error;
+pub mod jwt_errors;
 pub mod messages;
 pub(crate) mod request_info;
 pub mod typed;

@@ -10,8 +10,8 @@ use oarlock_core::machine::ApplyResult;
 use oarlock_core::outcome::Outcome;
 
 use crate::identity::workload::jwt::VerifiedJwt;
-use crate::identity::workload::rejection::RejectedJwt;
 use crate::rpc::error::ServiceError;
+use crate::rpc::jwt_errors::RejectedJwt;
 use crate::rpc::messages::{NodeId, RpcResponse};
 
 /// Receives events for metrics. Methods run while entries are applied, so they must not block.

@@ -1,9 +1,9 @@
 //! Audit log entries for client requests.
 
 use super::*;
+use crate::access::PresentedCredential;
+use crate::access::caller::Caller;
 use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
-use crate::identity::access::PresentedCredential;
-use crate::identity::access::caller::Caller;
 use crate::identity::accounts::Resource;
 use crate::identity::auth::credential::Quotas;
 use crate::identity::auth::permission::{Action, Permission, Scope};

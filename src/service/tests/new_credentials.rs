@@ -9,9 +9,9 @@ use tokio::time::{Instant, sleep};
 
 use super::permissions::{enable_auth, new_credential};
 use super::{FollowerAndLeader, ForwardFailure, follower_of, leads};
+use crate::access::PresentedCredential;
+use crate::access::caller::Caller;
 use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
-use crate::identity::access::PresentedCredential;
-use crate::identity::access::caller::Caller;
 use crate::identity::auth::access_token::AccessToken;
 use crate::identity::auth::credential::RECORDS;
 use crate::identity::workload::issuer;

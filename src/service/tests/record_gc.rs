@@ -6,8 +6,8 @@ use oarlock_core::limits::RECORDS_MAX;
 
 use super::permissions::{enable_auth, new_credential};
 use super::*;
+use crate::access::credential_cache::CredentialCache;
 use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
-use crate::identity::access::credential_cache::CredentialCache;
 use crate::identity::auth::access_token::AccessToken;
 use crate::identity::auth::credential::tests::credential;
 use crate::identity::auth::credential::{Credential, RECORDS};

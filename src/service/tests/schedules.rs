@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::record_gc::put;
 use super::{leader, settle};
 use crate::Service;
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::request::RequestContext;
 use crate::schedule::cache::ScheduleCache;
 use crate::schedule::calendar::Window;

@@ -65,7 +65,7 @@ fn differences(page: &str, expected: &[Limit]) -> Vec<String> {
 }
 
 fn cluster_capacity() -> Vec<Limit> {
-    const USAGE: &str = "src/service/identity/usage/limits.rs";
+    const USAGE: &str = "src/service/access/usage/limits.rs";
     let schedules = private(USAGE, "const SCHEDULES_MAX:");
     vec![
         ("Leases, held or waiting", count(limits::LEASES_MAX)),

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use oarlock_service::Service;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::streams::recent_events::FoundEvents;
-use oarlock_service::identity::access::caller::Caller;
 use tokio::task::JoinHandle;
 
 use super::ClientEnv;

@@ -35,7 +35,7 @@ const MOVED: &[(&str, &str)] = &[
     ("oarlock_raft::transport::contact", "oarlock_raft::transport::reachability"),
     ("oarlock_raft::transport::inbound", "oarlock_raft::transport::server"),
     ("oarlock_raft::transport::link", "oarlock_raft::transport::channel"),
-    ("oarlock_service::break_glass", "oarlock_service::identity::access::break_glass"),
+    ("oarlock_service::break_glass", "oarlock_service::access::break_glass"),
     ("oarlock_service::called", "oarlock_service::gateway"),
     ("oarlock_service::called::addresses", "oarlock_service::gateway::admin::advertise"),
     ("oarlock_service::called::cancelled", "oarlock_service::gateway::forwarding::cancellation"),

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 
 use super::fast_path::{FastPath, NextMode};
 use super::{http2_path, hyper_path, multiplexed};

@@ -10,7 +10,7 @@ use oarlock_core::ids::{HolderName, Metadata, Reason};
 use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver};
 use oarlock_core::time::HolderTtl;
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 
 use crate::http::app::App;
 use crate::http::wire::error::ApiError;

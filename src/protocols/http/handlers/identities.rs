@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::response::Response;
 use oarlock_client::wire;
+use oarlock_service::access::usage::report::ResourceUsage;
 use oarlock_service::gateway::admin::tokens::IdentitiesResponse;
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};
 use oarlock_service::identity::auth::permission::{Action, Permission};
-use oarlock_service::identity::usage::report::ResourceUsage;
 use oarlock_service::rpc::messages::{ChangeKind, IdentitiesRequest, IdentityChange};
 use tokio::task::yield_now;
 

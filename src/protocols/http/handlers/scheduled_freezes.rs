@@ -4,7 +4,7 @@ use axum::response::Response;
 use oarlock_client::wire::{self, PlanState, PlannedWindow, TtlMs};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::rpc::messages::ScheduleError;
 use oarlock_service::schedule::calendar::{Recurrence, Window, moment_ms};
 use oarlock_service::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
-use oarlock_service::identity::access::PresentedCredential;
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::credential::Quotas;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};

@@ -1,7 +1,7 @@
 //! Connection and server commands that access no keys, such as HELLO, AUTH and INFO.
 
 use bytes::Bytes;
-use oarlock_service::identity::access::PresentedCredential;
+use oarlock_service::access::PresentedCredential;
 
 use crate::redis::arguments::{integer, is, time_unknown, wrong_arity};
 use crate::redis::error;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use oarlock_core::ids::LockName;
-use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::rpc::typed;
 use tokio::time::sleep;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::read::queries::{record, wait_until_applied};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;

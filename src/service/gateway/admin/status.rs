@@ -9,12 +9,12 @@ use oarlock_core::query::utilization::LimitUsage;
 use oarlock_core::time::LeaseTime;
 
 use crate::Service;
+use crate::access::usage::limits;
+use crate::access::usage::report::UsageReport;
 use crate::diagnostics::RaftDiagnostics;
 use crate::gateway::admin::issuers::KeyFreshness;
 use crate::identity::auth::expiry_warnings::ExpiryReport;
 use crate::identity::auth::identity;
-use crate::identity::usage::limits;
-use crate::identity::usage::report::UsageReport;
 use crate::identity::workload::issuer;
 use crate::leader::{CREDENTIALS_MAX, IDENTITIES_MAX, ISSUER_RECORDS_MAX};
 use crate::replicator::{ClusterStatus, Leadership, Replicator};

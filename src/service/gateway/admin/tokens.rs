@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::Service;
+use crate::access::stored_identities::all_identities;
 use crate::identity::accounts::Resource;
 use crate::identity::auth::access_token::{AccessToken, Hash};
 use crate::identity::auth::credential::{CERTIFICATE, Credential, Quotas, WORKLOAD};
 use crate::identity::auth::identity::{IdentityEdit, IdentitySettings, key_of};
 use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::identity::auth::permission::Permission;
-use crate::identity::stored::all_identities;
 use crate::read::queries::{record, wait_until_applied};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;

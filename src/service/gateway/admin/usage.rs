@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
+use crate::access::usage::report::{UsageReport, readings};
 use crate::identity::auth::permission::{Action, Scope};
-use crate::identity::usage::report::{UsageReport, readings};
 use crate::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcResponse};
 
 /// How long a report waits for the readings of another node.

@@ -18,18 +18,18 @@ use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{FailedLease, Outcome};
 
 use crate::Service;
-use crate::identity::access::PresentedCredential;
-use crate::identity::access::caller::Caller;
+use crate::access::PresentedCredential;
+use crate::access::caller::Caller;
+use crate::access::usage::report::readings;
 use crate::identity::accounts::MeterReading;
 use crate::identity::accounts::Resource;
 use crate::identity::auth::credential::{WORKLOAD, is_id};
 use crate::identity::auth::permission::{Action, Scope};
-use crate::identity::usage::report::readings;
 use crate::identity::workload::jwt::is_jwt;
-use crate::identity::workload::rejection::RejectedJwt;
 use crate::read::queries::record;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
+use crate::rpc::jwt_errors::RejectedJwt;
 use crate::rpc::messages::{
     CredentialRequest, CredentialResponse, MembershipRequest, MembershipResponse, ResponseBody,
     RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse,

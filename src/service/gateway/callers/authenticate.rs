@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::Service;
-use crate::identity::access::break_glass::UseListener;
-use crate::identity::access::caller::{Caller, Identity};
-use crate::identity::access::{EXPIRED, PresentedCredential, UNKNOWN_TOKEN};
+use crate::access::break_glass::UseListener;
+use crate::access::caller::{Caller, Identity};
+use crate::access::{EXPIRED, PresentedCredential, UNKNOWN_TOKEN};
 use crate::identity::auth::access_token::{AccessToken, Hash};
 use crate::identity::workload::jwt::is_jwt;
 use crate::rpc::error::ServiceError;

@@ -1,4 +1,4 @@
-//! Applies the rules of `workload::continuation` to the requests of an expired JWT. The leader does
+//! Applies the rules of `access::continuation` to the requests of an expired JWT. The leader does
 //! not see the JWT, so only the gateway node can do that.
 
 use std::time::Duration;
@@ -12,8 +12,8 @@ use oarlock_core::time::LeaseTime;
 use tokio::time::Instant;
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
-use crate::identity::workload::continuation::{Continuation, OwnKey, Verdict, clear_waits, redact};
+use crate::access::caller::Caller;
+use crate::access::continuation::{Continuation, OwnKey, Verdict, clear_waits, redact};
 use crate::identity::workload::origin::{Origin, has_pod_uid, without_pod_uid};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;

@@ -14,7 +14,7 @@ use oarlock_core::named::HolderId;
 use oarlock_core::query::{KeyView, LeaseView, SessionView};
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::rpc::error::ServiceError;
 
 /// The object that a request renews or releases.

@@ -9,14 +9,14 @@ use oarlock_core::machine::Machine;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
-use crate::identity::access::presented_jwt::PresentedJwt;
-use crate::identity::access::verified_jwts::ProvenIdentity;
-use crate::identity::workload::cluster_clock::TimeRange;
+use crate::access::caller::Caller;
+use crate::access::cluster_clock::TimeRange;
+use crate::access::presented_jwt::PresentedJwt;
+use crate::access::verified_jwts::ProvenIdentity;
 use crate::identity::workload::issuer::Issuer;
 use crate::identity::workload::jwt::{JwtError, JwtRestriction, UnverifiedJwt};
-use crate::identity::workload::rejection::{RejectedJwt, key_pending};
 use crate::rpc::error::ServiceError;
+use crate::rpc::jwt_errors::{RejectedJwt, key_pending};
 use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
 use crate::rpc::request_info::LEVEL_OF_WORKLOADS;
 

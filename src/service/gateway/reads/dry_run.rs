@@ -12,7 +12,7 @@ use oarlock_core::query::obstacles::Obstacle;
 use tokio::time::sleep;
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::identity::auth::permission::{Action, Scope};
 use crate::request::RequestContext;
 use crate::rpc::command_info::CommandInfo;

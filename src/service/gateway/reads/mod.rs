@@ -24,8 +24,8 @@ use oarlock_core::query::recent_grants::{HistoryScope, RecentGrants, RecentSearc
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
 
 use crate::Service;
+use crate::access::caller::Caller;
 use crate::gateway::work_pool::Work;
-use crate::identity::access::caller::Caller;
 use crate::identity::auth::permission::{Action, Scope};
 use crate::identity::auth::route_actions;
 use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};

@@ -11,7 +11,7 @@ use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::Service;
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::identity::accounts::{Charge, Resource};
 use crate::rpc::error::ServiceError;
 

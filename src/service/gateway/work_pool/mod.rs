@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 pub use self::cpu::{Cpu, Worker};
 pub use self::cpu_timer::{CpuTimer, thread_cpu_time};
 use self::threads::{Job, JobLength, PoolThreads};
-use crate::identity::access::caller::Caller;
+use crate::access::caller::Caller;
 use crate::identity::accounts::{Account, Resource};
 use crate::rpc::error::ServiceError;
 

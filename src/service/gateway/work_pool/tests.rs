@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, join_all};
 
 use super::threads::QUEUED_JOBS_MAX;
 use super::*;
-use crate::identity::access::caller::Identity;
+use crate::access::caller::Identity;
 use crate::identity::auth::access_token::AccessToken;
 use crate::identity::auth::credential::tests::credential;
 

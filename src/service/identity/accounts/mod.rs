@@ -25,7 +25,7 @@
 //! - [`account`]: one identity's usage on this node.
 //! - `rate`: rate limiting and rate measurement.
 //!
-//! [`usage`](crate::identity::usage) builds the reports for operators.
+//! [`usage`](crate::access::usage) builds the reports for operators.
 
 pub mod account;
 mod rate;

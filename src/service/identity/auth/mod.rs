@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Everything here is a pure function of its arguments, without requests, connections or clocks.
-//! [`access`](crate::identity::access) supplies the caller and the time, and enforces the
+//! [`access`](crate::access) supplies the caller and the time, and enforces the
 //! decisions.
 //!
 //! - [`access_token`]: the token format and its hash.

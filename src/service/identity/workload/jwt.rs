@@ -14,8 +14,7 @@ use crate::identity::auth::jwt_conditions::{
 use crate::identity::workload::CONTINUATION_MS;
 use crate::identity::workload::issuer::Issuer;
 use crate::identity::workload::origin::{Origin, one_line};
-use crate::identity::workload::rejection::{JWT_EXPIRED, RejectedJwt, escape_phrases};
-use crate::rpc::error::ServiceError;
+use crate::identity::workload::rejection::{JWT_EXPIRED, escape_phrases};
 
 /// Maximum length of a JWT, in bytes.
 pub const JWT_BYTES_MAX: usize = 8 * 1024;
@@ -52,17 +51,13 @@ impl JwtError {
         matches!(self, Self::Claim { .. })
     }
 
-    /// Describes the rejection of the JWT `text`, whose verification has failed with this error.
-    pub(crate) fn into_rejection(self, text: &str) -> RejectedJwt {
+    /// Returns the subject of the JWT `text`, whose verification has failed with this error.
+    pub(crate) fn proven_subject(&self, text: &str) -> Option<String> {
         // Without a valid signature, anyone could write any subject into the audit log.
-        let subject = if self.has_valid_signature()
-            && let Ok(jwt) = UnverifiedJwt::parse(text)
-        {
-            jwt.subject()
-        } else {
-            None
-        };
-        RejectedJwt { subject, error: self.into() }
+        if !self.has_valid_signature() {
+            return None;
+        }
+        UnverifiedJwt::parse(text).ok()?.subject()
     }
 }
 
@@ -93,12 +88,6 @@ impl fmt::Display for JwtError {
                  does not accept"
             ),
         }
-    }
-}
-
-impl From<JwtError> for ServiceError {
-    fn from(error: JwtError) -> Self {
-        Self::Unauthenticated(error.to_string())
     }
 }
 
@@ -300,16 +289,6 @@ impl fmt::Display for JwtRestriction {
     }
 }
 
-impl From<JwtRestriction> for ServiceError {
-    fn from(restriction: JwtRestriction) -> Self {
-        match restriction {
-            // Another node may be able to decide, so the client must not treat this as final.
-            JwtRestriction::ClocksDisagree => Self::JwtUndecided(restriction.to_string()),
-            _ => Self::Unauthenticated(restriction.to_string()),
-        }
-    }
-}
-
 impl VerifiedJwt {
     /// Postpones the expiry. That does not help a JWT whose key is retired, because the issuer may
     /// have withdrawn a stolen key.
@@ -358,6 +337,7 @@ mod tests {
     use super::*;
     use crate::identity::workload::keys::parse_key_set;
     use crate::identity::workload::rejection::Recovery;
+    use crate::rpc::error::ServiceError;
     use crate::tests::issuer::{TestKey, URL, claims, conditions, encode, public_keys};
 
     fn verify(text: &str, keys: &[&TestKey]) -> Result<VerifiedJwt, JwtError> {

@@ -29,15 +29,12 @@
 //! - [`discovery`]: fetches the keys of an issuer.
 //! - [`jwt`]: verifies a JWT.
 //! - [`origin`]: the subject and the run that are recorded with each lock.
-//! - [`rejection`]: what clients and the audit log are told about a rejected JWT.
-//! - `continuation`: the rules for an expired JWT.
-//! - `cluster_clock`: the time by which JWTs expire.
+//! - [`rejection`]: the messages by which a client knows that it can recover.
 //!
+//! `access::continuation` has the rules for an expired JWT.
 //! `gateway/callers/workloads` authenticates requests, and `leader/identity/issuers` and
 //! `leader/identity/key_refresh` keep the keys up to date.
 
-pub(crate) mod cluster_clock;
-pub(crate) mod continuation;
 pub mod discovery;
 pub mod issuer;
 pub mod jwt;

@@ -4,12 +4,10 @@
 //! field `auth_error`. Released clients instead search the message for one of two phrases, so these
 //! must stay as they are, and must not appear in the message of a final rejection.
 
-use crate::rpc::error::ServiceError;
-
 /// The start of every message about a JWT that has expired, or whose key is retired.
 pub(crate) const JWT_EXPIRED: &str = "the JWT has expired";
 /// The start of every message about a JWT whose key the next fetch may bring.
-const KEY_PENDING: &str =
+pub(crate) const KEY_PENDING: &str =
     "the JWT is signed with an unknown key, and the keys of its issuer are being fetched";
 /// The parts of these messages that released clients search for.
 const PHRASES: [&str; 2] = ["JWT has expired", "being fetched"];
@@ -23,28 +21,6 @@ pub enum Recovery {
     AwaitKey,
 }
 
-impl Recovery {
-    /// Classifies an error of this node by the start of its message, which is never a user's text.
-    pub fn of(error: &ServiceError) -> Option<Self> {
-        match error {
-            ServiceError::Unauthenticated(message) if message.starts_with(JWT_EXPIRED) => {
-                Some(Self::NewJwt)
-            }
-            ServiceError::JwtUndecided(message) if message.starts_with(KEY_PENDING) => {
-                Some(Self::AwaitKey)
-            }
-            _ => None,
-        }
-    }
-}
-
-/// Returns the error for a JWT whose key the next fetch may bring.
-pub(crate) fn key_pending() -> ServiceError {
-    ServiceError::JwtUndecided(format!(
-        "{KEY_PENDING}; retry, and if this persists, check `oarlock issuers list`"
-    ))
-}
-
 /// Escapes the spaces of the two phrases in a JSON text, which keeps its value. A released client
 /// would otherwise mistake a final rejection that quotes such a claim for a recoverable one.
 pub(crate) fn escape_phrases(json: &str) -> String {
@@ -53,19 +29,4 @@ pub(crate) fn escape_phrases(json: &str) -> String {
         escaped = escaped.replace(phrase, &phrase.replace(' ', "\\u0020"));
     }
     escaped
-}
-
-/// A failed authentication with a JWT.
-#[derive(Debug)]
-pub struct RejectedJwt {
-    /// Names the failed check, and never contains the JWT.
-    pub error: ServiceError,
-    /// The `sub` claim, if the signature has proven that the issuer wrote it.
-    pub subject: Option<String>,
-}
-
-impl From<ServiceError> for RejectedJwt {
-    fn from(error: ServiceError) -> Self {
-        Self { error, subject: None }
-    }
 }

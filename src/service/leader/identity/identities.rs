@@ -13,13 +13,13 @@ use oarlock_core::time::LeaseTime;
 use oarlock_text::duration::compact;
 use tokio::task::yield_now;
 
+use crate::access::stored_identities::all_identities;
 use crate::identity::accounts::Resource;
 use crate::identity::auth::credential::Credential;
 use crate::identity::auth::identity::{IdentityEdit, IdentitySettings, key_of};
 use crate::identity::auth::index::CredentialIndex;
 use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::identity::auth::permission::{Action, Scope};
-use crate::identity::stored::all_identities;
 use crate::leader::LeaderService;
 use crate::leader::identity::workload_rules::check_workloads;
 use crate::rpc::error::ServiceError;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::identity::access::credential_cache::Credentials;
+use crate::access::credential_cache::Credentials;
 use crate::identity::auth::credential::Credential;
 use crate::identity::auth::permission::{Action, Scope};
 

@@ -10,7 +10,7 @@ use oarlock_core::command::{Command, Mutation, NewTtl, Txn, TxnOp};
 use oarlock_core::ids::AccountId;
 use oarlock_core::query::KeyView;
 
-use crate::identity::access::caller::Identity;
+use crate::access::caller::Identity;
 use crate::identity::accounts::Charge;
 use crate::leader::LeaderService;
 use crate::leader::latched_txn::txn_of;

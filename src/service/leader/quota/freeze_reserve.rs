@@ -5,9 +5,9 @@ use oarlock_core::command::{Command, Operation};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::utilization::LimitUsage;
 
-use crate::identity::access::required_permissions::scope_of;
+use crate::access::required_permissions::scope_of;
+use crate::access::usage::limits;
 use crate::identity::auth::route_actions;
-use crate::identity::usage::limits;
 use crate::leader::LeaderService;
 
 impl LeaderService {

@@ -20,7 +20,7 @@ use oarlock_core::query::account_usage::AccountUsage;
 use oarlock_core::query::exceeded_resource::QuotaResource;
 use oarlock_core::query::utilization::{LimitUsage, Utilization};
 
-use crate::identity::access::caller::Identity;
+use crate::access::caller::Identity;
 use crate::identity::accounts::account::digest;
 use crate::identity::accounts::{Charge, Resource};
 use crate::leader::LeaderService;

@@ -8,12 +8,12 @@ use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Freeze, Rejection};
 use oarlock_core::query::utilization::LimitUsage;
 
-use crate::identity::access::presented_jwt::PresentedJwt;
-use crate::identity::access::required_permissions;
+use crate::access::continuation::OwnKey;
+use crate::access::presented_jwt::PresentedJwt;
+use crate::access::required_permissions;
 use crate::identity::accounts::{Account, Charge, Resource, is_within_share};
 use crate::identity::auth::credential::{Credential, Quotas};
 use crate::identity::auth::permission::{Action, Permission, Scope};
-use crate::identity::workload::continuation::OwnKey;
 use crate::identity::workload::jwt::{JwtRestriction, VerifiedJwt};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcResponse;

@@ -16,8 +16,8 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use tokio::sync::{Notify, watch};
 
-use crate::identity::access::caller::Identity;
-use crate::identity::access::verified_jwts::{ProvenIdentity, VerifiedJwts};
+use crate::access::caller::Identity;
+use crate::access::verified_jwts::{ProvenIdentity, VerifiedJwts};
 use crate::identity::accounts::Account;
 use crate::identity::auth::credential::{Credential, RECORDS};
 use crate::identity::auth::index::CredentialIndex;

@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use oarlock_crypto::sha256;
 
-use crate::identity::access::caller::Identity;
+use crate::access::caller::Identity;
 use crate::identity::auth::access_token::Hash;
 use crate::identity::workload::jwt::VerifiedJwt;
 

@@ -11,13 +11,13 @@ use oarlock_core::query::account_usage::AccountUsage;
 use oarlock_core::query::utilization::{LimitUsage, Utilization};
 
 use super::limits;
-use crate::identity::access::Access;
+use crate::access::Access;
+use crate::access::stored_identities::all_identities;
 use crate::identity::accounts::account::digest;
 use crate::identity::accounts::{MeterReading, Resource, share_left};
 use crate::identity::auth::credential::{Credential, Quotas};
 use crate::identity::auth::index::CredentialIndex;
 use crate::identity::auth::permission::{Action, Scope};
-use crate::identity::stored::all_identities;
 use crate::replicator::Replicator;
 
 /// The entry for everything that is charged to identities that no longer have a credential. The

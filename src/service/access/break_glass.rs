@@ -9,7 +9,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
-use crate::identity::access::caller::Identity;
+use crate::access::caller::Identity;
 use crate::identity::auth::access_token::{AccessToken, Hash, same};
 use crate::identity::auth::credential::{AuthMethod, Credential, Quotas};
 use crate::identity::auth::permission::Permission;

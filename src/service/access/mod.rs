@@ -21,13 +21,21 @@
 //! - `credential_cache`: this node's parsed copy of the replicated credentials.
 //! - `presented_jwt`: verifies the JWT of a connection or stream again after a change.
 //! - `required_permissions`: the permission that each request needs, and response redaction.
+//! - `continuation`, `cluster_clock`: the rules for an expired JWT, and the time by which it
+//!   expires.
+//! - `stored_identities`: reads the settings of identities from the replicated state.
+//! - [`usage`]: reports each identity's usage to operators.
 //! - `verified_jwts`: the cache of JWTs whose signature has been checked.
 
 pub mod break_glass;
 pub mod caller;
+pub(crate) mod cluster_clock;
+pub(crate) mod continuation;
 pub(crate) mod credential_cache;
 pub(crate) mod presented_jwt;
 pub(crate) mod required_permissions;
+pub(crate) mod stored_identities;
+pub mod usage;
 pub(crate) mod verified_jwts;
 
 use std::sync::{Arc, MutexGuard};
@@ -37,15 +45,15 @@ use futures_util::future::OptionFuture;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
 
-use crate::identity::access::break_glass::BreakGlass;
-use crate::identity::access::caller::{Caller, Identity};
-use crate::identity::access::credential_cache::CredentialCache;
-use crate::identity::access::presented_jwt::PresentedJwt;
-use crate::identity::access::required_permissions::scope_of;
+use crate::access::break_glass::BreakGlass;
+use crate::access::caller::{Caller, Identity};
+use crate::access::cluster_clock::ClusterClock;
+use crate::access::credential_cache::CredentialCache;
+use crate::access::presented_jwt::PresentedJwt;
+use crate::access::required_permissions::scope_of;
 use crate::identity::auth::credential::Credential;
 use crate::identity::auth::permission::{Action, Scope};
 use crate::identity::auth::route_actions;
-use crate::identity::workload::cluster_clock::ClusterClock;
 use crate::identity::workload::jwt::JwtRestriction;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
@@ -189,7 +197,7 @@ impl Access {
         scope: Scope<'_>,
     ) -> Result<(), ServiceError> {
         // An expired JWT passes only these two checks. They guard no data themselves, but precede a
-        // request, for which `workload::continuation` decides whether it continues running work.
+        // request, for which `access::continuation` decides whether it continues running work.
         if ![route_actions::HOLD, route_actions::PROBE].contains(&actions) {
             caller.require_current()?;
         }
