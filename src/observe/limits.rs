@@ -114,6 +114,7 @@ impl LimitMetrics {
         for stoppage in &state.stoppages {
             self.stoppages.get_or_create(&[("reason", stoppage.label())]).set(1);
         }
+        // `fills` has the utilization of each cluster-wide limit.
         for (limit, utilization) in &state.fills {
             self.limit_used.get_or_create(&[("limit", *limit)]).set(utilization.used);
             self.limit_max.get_or_create(&[("limit", *limit)]).set(utilization.limit);

@@ -381,6 +381,7 @@ fn server_config(
         .map_err(|error| TlsFileError(error.to_string()))?;
     let builder = match verifier {
         Some(verifier) => {
+            // The wrapper only records the name in each rejected certificate, for the log.
             builder.with_client_cert_verifier(Arc::new(NameRecordingVerifier(verifier)))
         }
         None => builder.with_no_client_auth(),
@@ -405,6 +406,8 @@ fn client_config(
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| TlsFileError(error.to_string()))?;
+    // As for incoming connections, the revocation lists (CRLs) apply only to the leaf certificate,
+    // so the CAs above its issuer need none.
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider())
         .with_crls(crls)
         .only_check_end_entity_revocation()

@@ -104,6 +104,7 @@ impl AuditFile {
 
     /// Writes the `began` line for a node that has applied the log up to `applied`. If the file
     /// stops at an earlier entry, a `gap` line is written first, and that gap is returned.
+    /// The caller counts the entries of the gap in a metric.
     pub(super) fn begin(&mut self, applied: u64) -> io::Result<Option<Gap>> {
         // A new file has no gap, and neither has a file whose indexes refer to another cluster.
         let is_same_cluster = self.head.cluster == self.cluster;
@@ -171,6 +172,7 @@ impl AuditFile {
         // The sidecar, a copy of the last line, is written second. If it were ahead, a restart
         // would report lost lines.
         let last_line = text.trim_end().rsplit('\n').next().unwrap_or_default();
+        // The sidecar needs no truncation, because only its first line is read.
         self.sidecar.write_all_at(format!("{last_line}\n").as_bytes(), 0)?;
 
         // Only now is it certain that the chain has advanced, and that the gaps are reported.
@@ -194,7 +196,8 @@ impl AuditFile {
             );
         }
 
-        // Lost lines are reported once, as the first record of the first batch.
+        // Lost lines are those that an earlier process wrote, but that the file lacks. They are
+        // reported once, as the first record of the first batch.
         let mut lost_record = self.lost_lines.map(|(from, to)| AuditRecord::lost(from, to));
         for batch in batches {
             if let Some(gap) = batch.missing {

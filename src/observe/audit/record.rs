@@ -341,6 +341,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             Some(AuditRecord::new("record").with_detail(format!("{} {change}", key.as_str())))
         }
         Operation::Acquire(acquire) if acquire.extras.is_some() => {
+            // Both a take-over and an override are among the optional `extras`.
             // An acquire has its own line only if it takes over the lock or overrides freezes.
             let info = CommandInfo::of(command);
             let (action, reason) = match info.takes_over {
@@ -442,6 +443,7 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
             let action = match ended.token {
                 Some(_) if ended.name.frozen().is_some() => "thawed",
                 Some(_) => "ended",
+                // An operator has forced the waiter out of the queue.
                 None if ended.is_removed_waiter() => "left-queue",
                 // The lease never held the lock, and no operator was involved.
                 None => return None,

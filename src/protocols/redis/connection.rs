@@ -147,7 +147,8 @@ async fn serve(
     let mut parser = Parser::default();
     let mut input = InputBuffer::default();
     let mut out = Vec::new();
-    // If the node has not yet compared its wall clock with those of its peers, it does so first.
+    // A node that has just started would reject TIME until it has compared its wall clock with
+    // those of its peers, so it does that first.
     Box::pin(wait_for_clocks(session, stream, &mut input)).await;
     loop {
         // A stopping node closes the connection as soon as it is at rest, which means that closing
@@ -304,6 +305,7 @@ struct InputBuffer {
 
 /// Executes a batch of commands. Returns true if `end` completed meanwhile, in which case the
 /// connection must be closed.
+/// `reading` never completes. It reads input meanwhile, so that a disconnect is noticed.
 async fn execute_batch(
     session: &mut Session,
     requests: &mut smallvec::IntoIter<[RawCommand; 1]>,

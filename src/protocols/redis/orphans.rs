@@ -75,6 +75,9 @@ pub(super) async fn find(service: &Service) -> Vec<Txn> {
             if deletes.len() == ORPHANS_MAX {
                 return deletes;
             }
+            // The local state is enough. One commit creates the slot and the reference in its key,
+            // so a node that has the slot but not the reference has applied a later change of the
+            // key.
             if is_orphan(service, &payload) {
                 orphan_prefix = Some(format!("{name}/"));
                 deletes.push(Txn::new(vec![release]));

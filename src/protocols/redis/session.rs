@@ -208,6 +208,8 @@ impl Session {
         let mut session = Self {
             owner: owner("redis client", Some(peer.address)),
             registration: shared.clients.add(id, peer.address, peer.local_address),
+            // The caller is anonymous at first. The deadline is shorter than the timeout of common
+            // clients, so that they get an error which they retry.
             request: client.request(Caller::default()).within(DEADLINE),
             client,
             is_authenticated: false,

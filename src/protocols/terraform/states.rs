@@ -60,6 +60,7 @@ impl Backend<'_> {
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
+        // The owner is Terraform's `Who` without an address, and the run and subject of a JWT.
         let owner = with_subject(owner(&info.who, None), &request.caller);
 
         let result = service.change_as(request, holder, [lock.clone()], |keys, changes| {
@@ -287,6 +288,8 @@ impl Backend<'_> {
         replaces: Replaces,
     ) -> Result<(), TerraformError> {
         let Self { service, request, lock, state } = self;
+        // A small state is its own `payload`. A large one is stored as chunks, and `payload` lists
+        // them. The lease id only makes their names unique.
         let ChunkedState { payload, chunks } =
             chunks::split_state(state, compressed, service.mint_lease_id())?;
 
@@ -319,7 +322,8 @@ impl Backend<'_> {
         };
         let result: Result<(), TerraformError> = upload.await;
 
-        // After an unknown outcome, the chunks may belong to the stored state.
+        // After an unknown outcome, the chunks may belong to the stored state. `discard` is given
+        // `payload` so that it also keeps them if that is the stored state after all.
         if !uploaded.is_empty() && result.as_ref().is_err_and(|error| !error.may_be_applied()) {
             self.discard(uploaded, payload).await;
         }

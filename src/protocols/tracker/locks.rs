@@ -93,6 +93,7 @@ impl TrackerLocks<'_> {
         let Some((name, document)) = self.find(id).await? else {
             return Err(no_lock_to_update(id));
         };
+        // `change` must be given both lock names in advance, so the new one is derived here.
         let new_name = document.updated(fields).lock()?;
 
         let result = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {

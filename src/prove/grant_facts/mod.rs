@@ -165,10 +165,12 @@ fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
                 token: *token,
                 called_at: first_called_at,
                 returned_at,
+                // Zero means that the client never relied on the lease. It is extended below.
                 local_deadline: Duration::ZERO,
                 expires_from,
                 initial_expiry: expires_from,
                 released_at: None,
+                // The lease was held at or after `held_at`, and had been granted by `held_by`.
                 held_at: called_at,
                 held_by: returned_at,
                 ended_by: None,

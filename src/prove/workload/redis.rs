@@ -180,6 +180,7 @@ async fn acquire(
         ttl_ms: Some(ttl_ms),
         session: None,
     };
+    // A Redis worker has only one connection, which is recorded as its client 0.
     worker.record(0, (called_at, returned_at), call, outcome);
 
     result.ok().map(|token| HeldKey { request, lock, token, local_deadline })

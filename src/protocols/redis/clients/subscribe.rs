@@ -134,6 +134,7 @@ impl Subscription {
         caller: &Caller,
         subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {
+        // A connection authenticates only once, and may have gained permissions since.
         let caller = &service.with_latest_permissions(caller);
 
         // A permission to inspect or acquire any Redis key is enough. A subscription also counts

@@ -124,6 +124,8 @@ impl PendingWrite {
                 {
                     return None;
                 }
+                // For a write that `wants_free`, such as SET NX, a holder from another protocol is
+                // ordinary contention, and not an error.
                 Ok(outcome) => self.reply_kind.of_outcome(self.wants_free, outcome),
                 Err(error) => error.into(),
             };
@@ -440,7 +442,8 @@ impl Session {
             return service.read_keys(&self.request, names).await;
         }
 
-        // The parts are read at different times. The result has the clock of the last one.
+        // Each part is linearizable (`Current`), but they are read at different times, so the whole
+        // is not atomic. The result has the clock of the last part.
         let mut unread = names.into_iter();
         let mut merged = KeySnapshot {
             views: BTreeMap::new(),
@@ -486,7 +489,8 @@ impl Session {
                 .map(|name| snapshot.views.get(name).map_or(KeyState::Free, KeyState::of))
                 .collect();
 
-            // The key of a large value holds only a reference, so GET needs further reads.
+            // The key of a large value holds only a reference, so GET needs further reads. It fails
+            // instead if the earlier replies in `out` are already too large.
             let reply = if *read_op == ReadOp::Value
                 && let Some(name) = names.first()
                 && keys.iter().any(large_values::is_large)

@@ -23,6 +23,8 @@ impl Session {
     /// an item or `timeout` elapses.
     pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {
         let service = &self.shared.service;
+        // Blocked commands on this node wait in one queue for each list, and only the first is
+        // woken.
         let queued = self.shared.pop_queues.join(plan.source_lists());
         let mut stream_permit = None;
         let mut deadline = std::pin::pin!(sleep(timeout));

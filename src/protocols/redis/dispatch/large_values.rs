@@ -86,7 +86,7 @@ async fn write(session: &Session, request: &[Bytes], value_index: usize) -> Comm
         // SET with GET is a read-modify-write, which supports only values of one payload.
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
-    // Whether the command is conditional on a free key, as with NX, affects its reply.
+    // With NX, a holder from another protocol means "not set". Without NX, it is an error.
     let wants_free = wants_free_key(&ops);
     let [set @ TxnOp { name: key, mutation: Mutation::Put(_), .. }] = ops.as_slice() else {
         // The expiry time has already passed, so the plan deletes the key and stores nothing.
@@ -105,8 +105,9 @@ async fn write(session: &Session, request: &[Bytes], value_index: usize) -> Comm
         return Ok(reply);
     }
 
-    // The chunks of deleted values take up space until the next sweep, and may be all that is in
-    // the way.
+    // The commit also deletes the chunks of the value that was just read. If the key changes
+    // meanwhile, they are unused anyway, and a sweep deletes those of the value in between. Deleted
+    // values take up space until that sweep, and may be all that is in the way.
     let replaced = LargeValueRef::of(snapshot.views.get(key));
     let mut result = Upload::new(session, set, value, replaced.as_ref())?.run(session).await;
     if is_out_of_space(&result) && delete_orphans(session).await? {

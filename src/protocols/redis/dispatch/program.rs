@@ -145,7 +145,9 @@ impl Program {
         let context = Context {
             database: self.database,
             owner: &self.owner,
+            // The program mints the lease ids of new keys through the service.
             lease_ids: self,
+            // This is `None` while the node cannot tell which of the cluster's clocks are wrong.
             wall_ms: self.listener.service.agreed_wall_ms(),
             subscribers: &self.listener.subscribers,
         };
@@ -431,6 +433,7 @@ impl Execution<'_> {
             self.is_long.store(true, Ordering::Relaxed);
         }
 
+        // These are the full limits. Over a quota, they grow with the number of held keys instead.
         let job = self.job(keys, self.long_limits(keys));
         let timed_job = move || {
             let started = thread_cpu_time();

@@ -173,7 +173,8 @@ impl Searches {
             return None;
         }
 
-        // The guard must be read before the listings, so they are made again.
+        // The guard must be read before the listings, so they are made again. Its name and value
+        // are always valid, so neither `ok()?` returns.
         let guard = LockName::new(&format!("{GUARD_PREFIX}{}", context.database)).ok()?;
         if !keys.views.contains_key(&guard) {
             self.by_pattern.clear();
@@ -181,7 +182,8 @@ impl Searches {
             return Some(guard);
         }
 
-        // A new value creates a new grant, with a new token.
+        // A new value creates a new grant, with a new token. The lease id only serves as that
+        // value.
         let value = context.lease_ids.mint().to_string();
         let put = context.put(value.as_bytes(), ttl(GUARD_TTL_MS)).ok()?;
         self.guarded_writes.extend(writes.by_name.keys().cloned());

@@ -93,6 +93,7 @@ impl Operation {
             Self::Intersect(weights, aggregate, template) => {
                 intersect(names, weights, *aggregate, template, overlay)
             }
+            // The ignored field is the blocking timeout. Waiting is left to the caller.
             Self::Pop(side, keys, template, _) => pop(*side, names, keys, template, overlay),
             Self::Move((from_side, to_side), template, _) => {
                 let Some(destination) = names.get(1) else { return Ok(Reply::Nil) };

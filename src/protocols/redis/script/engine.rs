@@ -100,6 +100,8 @@ impl Engine {
         let host = search::functions(&lua, &budget)?;
         host.raw_set("message_of", lua.create_function(|_, error| Ok(message_of(&error)))?)?;
         let sandbox = lua.load(include_str!("environment.lua")).set_name("=environment");
+        // `NULL` becomes `cjson.null`. Scripts see the read-only `environment`, behind which is the
+        // writable `globals`. `start` is the body of the coroutine that runs a script.
         let (environment, globals, start) = sandbox.call((Value::NULL, host))?;
 
         // The hook yields instead of raising an error, which the script could catch.
@@ -145,7 +147,8 @@ impl Engine {
 
         // Clients can send any number of scripts, so a full cache starts over.
         if self.compiled.len() == COMPILED_MAX {
-            // The dropped scripts are garbage now, so the latest measurement no longer applies.
+            // `live_bytes` is the memory in use after the latest collection. The dropped scripts
+            // were part of it, so it is reset to let the next run see them as garbage.
             self.compiled.clear();
             self.live_bytes = 0;
         }

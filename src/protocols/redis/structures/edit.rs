@@ -69,6 +69,7 @@ impl StructureOp {
         template: Option<&Put>,
         overlay: &mut KeyOverlay<'_>,
     ) -> Result<Reply, KeyNotLoaded> {
+        // `type_error` is WRONGTYPE, unless the arguments are invalid too.
         let (mut structure, old_payload) = match overlay.key(name)? {
             KeyState::Free => (self.empty(), None),
             KeyState::Held { payload, .. } => match Structure::of(&payload) {

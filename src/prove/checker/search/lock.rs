@@ -73,6 +73,7 @@ impl ModelState {
             Step::Grant { grant } => state.grant(*grant, history),
             Step::Hold { grant, lives_until } => state.hold(*grant, *lives_until),
             Step::End { grant, is_first } => state.release(*grant, *is_first),
+            // A response has reported the lease as ended, so it must be able to expire here.
             Step::Gone { grant } => state.expire(history, |holder| holder.grant == *grant),
             Step::See { holders, complete } => state.observe_holders(holders, *complete, history),
             Step::Set { grant, value, needed } => state.set_value(*grant, *value, *needed),
@@ -116,6 +117,7 @@ impl ModelState {
         // The lease cannot expire until the `dependent_steps` that observed it have taken effect.
         let holder = Holder {
             grant,
+            // This excludes renewals, which are steps of their own.
             expires_from: facts.initial_expiry,
             dependent_steps: history.dependent_steps[grant],
         };
