@@ -188,6 +188,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let raft = build_raft(params, &peers, log, state).await?;
     // A node with a reverted disk must be rejected before Raft runs, and lets it vote.
     peer_check::handshake_with_members(&identity, &peers, &machine).await?;
+    // The reserve is disk space that the node sets aside, and frees when the disk is nearly full.
     host.allocate_reserve().map_err(context("allocate the disk reserve"))?;
 
     let replicator = replicator(params, &raft, log, &machine, &peers);
@@ -198,10 +199,14 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);
     let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
+    // Peers can also forward requests over connections that this node dials, in case a firewall
+    // blocks their own.
     tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
 
+    // The random number seeds the election jitter.
     settings::run(&raft, host.random_u64(), machine.snapshots(), log.bytes()).await;
     initialise(&identity, &raft).await?;
+    // This is not among `tasks`, which a shutdown aborts: its result says whether Raft has failed.
     let replicator_task = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
     tasks.spawn(peer_check::stop_if_rejected(Arc::clone(local), raft.clone(), stop.clone()));
 
@@ -272,10 +277,12 @@ fn spawn_service_tasks(
     // This polls the clocks of the voters, which only Redis clients and JWTs need.
     tasks.spawn(async move { task_service.watch_clocks(serves_redis).await });
     let task_service = Arc::clone(service);
+    // This reports long-lived credentials that are about to expire.
     tasks.spawn(async move { task_service.watch_credential_expiry().await });
     let task_service = Arc::clone(service);
     tasks.spawn(async move { task_service.run_leader_tasks().await });
     let task_service = Arc::clone(service);
+    // This detects the credential changes that arrive with a snapshot instead of a log entry.
     tasks.spawn(async move { task_service.watch_credentials().await });
     let pauses = Arc::clone(&service.pauses);
     tasks.spawn(async move { pauses.watch().await });
@@ -294,6 +301,8 @@ fn spawn_membership_tasks(
     if let Some(Member { peer_address, api_address, .. }) = addresses {
         let service = Arc::clone(service);
         let peers = Arc::clone(peers);
+        // The announcement is a join request. Other members can relay it, because the leader may be
+        // unable to reach this node at its stored address.
         let send_join = move |request| -> BoxFuture<'static, _> {
             let peers = Arc::clone(&peers);
             Box::pin(async move { peers.join_through_any(request).await })
@@ -303,6 +312,9 @@ fn spawn_membership_tasks(
         });
     }
     let replicator = Arc::clone(replicator);
+    // Nodes that lost their disks may have bootstrapped while the surviving members were down. Both
+    // clusters would grant the same locks, so the new one stops, unless its age shows that it is
+    // established.
     tasks.spawn(peer_check::stop_if_older_cluster_returns(Arc::clone(&peers.local), move || {
         replicator.cluster_age()
     }));
@@ -343,6 +355,7 @@ fn replicator(
         raft: raft.clone(),
         machine: machine.clone(),
         peers: Arc::clone(peers),
+        // Elections pause while a vote is synced, so that they can complete on a slow disk.
         is_saving_vote: log.is_saving_vote(),
         heartbeat_interval: Duration::from_millis(config.heartbeat_interval_ms),
         election_timeout_min: Duration::from_millis(config.election_timeout_min_ms),
@@ -385,6 +398,8 @@ async fn build_raft(
     state: StateMachine,
 ) -> Result<RaftHandle, NodeError> {
     let config = &params.config;
+    // The random number seeds the election jitter. Through `newest`, the network watches the latest
+    // vote and entry that were submitted to the log.
     let building = settings::build(
         peers.local.node_id,
         params.host.random_u64(),

@@ -78,7 +78,8 @@ impl FirstStart {
             systemd::report_first_start();
         }
 
-        // An unusable address matters only for a join, so the error is passed on.
+        // If `own_addresses` finds none, `advertised` supplies the reason. That matters only for a
+        // join, so the error is passed on.
         let address = match own_addresses(config, peers.local.node_id) {
             Some(addresses) => Ok(addresses),
             None => advertised(config),
@@ -88,9 +89,12 @@ impl FirstStart {
         let starting_node = StartingNode {
             first_members: initial_members(config),
             token,
+            // A joining node gets its id from the token, and stores the configured one too.
             number: config.node_id,
             force_new_cluster: self.new_cluster || store.is_restored,
             is_restored: store.is_restored,
+            // Raft uses this timeout as its leader lease. Unless forced, a bootstrap waits more
+            // than twice as long, so that an existing cluster can elect a leader and connect.
             leader_lease: Duration::from_millis(config.election_timeout_max_ms),
             address,
             dir: Arc::clone(&store.root),

@@ -49,6 +49,8 @@ impl Store {
             rejection::load(&*root).map_err(context("read the file `rejected`"))?;
         if let Some(reason) = rejection_reason {
             let file = config.data_dir.join(rejection::FILE_NAME);
+            // This selects the advice for a node that has an identity, as opposed to an empty
+            // directory.
             let has_data = true;
             let explanation = explain_rejection(&reason, has_data);
             return Err(NodeError::Refused(format!("{} exists: {explanation}", file.display())));

@@ -163,6 +163,7 @@ fn coerced(raw: &str, default: &Value) -> Result<Value, &'static str> {
         Value::Float(_) => input.parse().map(Value::Float).map_err(|_| "a number"),
         // `members` is a list of tables. All other lists contain strings, and are empty by default.
         Value::Array(items) if items.is_empty() && !input.starts_with('[') => {
+            // Host names ignore case, and the names of protocols are in lower case.
             let words = input.split(',').map(|word| text::value(word).to_lowercase());
             Ok(Value::Array(words.filter(|word| !word.is_empty()).map(Value::String).collect()))
         }

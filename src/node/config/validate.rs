@@ -67,7 +67,8 @@ fn addresses(config: &Config, problems: &mut Vec<String>) {
         }
     }
 
-    // A malformed address is already reported above.
+    // `insecure_bind` only allows plaintext. A plaintext peer listener also bypasses
+    // authentication, which needs its own consent. A malformed address is already reported above.
     let is_peer_listener_exposed = port_of(&config.peer_address).is_some()
         && !Config::is_loopback(&config.peer_address)
         && config.peer_tls_cert.is_empty();

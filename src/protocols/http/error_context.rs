@@ -75,7 +75,9 @@ impl App {
         freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect()
     }
 
-    /// Builds the explanation and adds either the freezes or, if there are none, an estimated wait.
+    /// Explains why a lock is unavailable, and adds either its freezes or, if there are none, an
+    /// estimated wait. `ahead` counts the waiters before the request, and `loss` is the grant whose
+    /// loss has closed the lock.
     fn explain_with_estimate(
         &self,
         contention: &Contention,
@@ -103,7 +105,7 @@ impl App {
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
         let estimate_ms = if context.is_reserved {
             // A reservation is a lease that needs no renewals. Typical hold times do not predict
-            // its length, so use its deadline.
+            // its length, so use its deadline. With `None`, they count only the waiters ahead.
             let deadline = first_holder.and_then(|holder| holder.deadline);
             let reserved_ms = translate::remaining(deadline, now);
             reserved_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))

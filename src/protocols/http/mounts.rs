@@ -102,8 +102,8 @@ async fn authorize(
         caller.count_request()?;
     }
 
-    // Reject a caller without any permission on locks before the body is read. An expired JWT
-    // needs `acquire`, because it can only continue under a lock.
+    // Reject a caller without any permission on locks before the body is read. An expired JWT may
+    // only continue work under a lock that it holds, so it needs `acquire` (`HOLD`).
     let actions = if caller.can_only_continue() {
         route_actions::HOLD
     } else {

@@ -208,7 +208,8 @@ impl ConnectionLimit {
         candidates.sort_by_cached_key(|(slot, _)| slot.idle_since());
         for (slot, is_revoked) in candidates {
             // Both calls close an idle connection. Only `evict` counts as a rejection in the
-            // account of the identity.
+            // account of the identity. The error is a retryable `Overloaded`, because the next
+            // request may have a valid credential.
             if is_revoked {
                 let reason = "the credential that last used this connection expired or was \
                               revoked; retry on a new connection";

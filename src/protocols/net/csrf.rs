@@ -65,6 +65,8 @@ pub(crate) fn rejection_reason<B>(
     let headers = request.headers();
     if let Some(site) = headers.get(SITE) {
         let is_same_origin = site == "same-origin" || site == "none";
+        // A link from another site is a GET whose response that site cannot read. A GET that
+        // acquires a lock also checks `allows_side_effects`.
         if is_same_origin || is_top_level_navigation(request) {
             return None;
         }

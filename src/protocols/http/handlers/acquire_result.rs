@@ -129,6 +129,7 @@ async fn acquire_error(
                 .await
                 .unwrap_or_else(|| ended.name.clone());
             let error = wait_timeout(app, &LeaseEnd { name, ..ended.clone() }).await;
+            // This checks all requested locks. The name matters only if there is just one.
             return error.with_frozen_or_kept(context.frozen_or_kept(app, &ended.name));
         }
         Rejection::LeaseGone(ended) if ended.end_reason == EndReason::Superseded => {

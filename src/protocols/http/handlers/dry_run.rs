@@ -13,10 +13,12 @@ use crate::http::wire::error::ApiError;
 use crate::http::wire::{body, contention};
 use crate::net::http::encode;
 
-/// Evaluates an acquire, and returns the JSON of a [`wire::DryRun`].
+/// Evaluates an acquire without proposing it, and returns the JSON of a [`wire::DryRun`]. A missing
+/// permission or quota is listed as an obstacle, and does not fail the request.
 pub(crate) async fn acquire(app: &App, lock: LockName, body: &[u8]) -> Result<Vec<u8>, ApiError> {
     let params: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
     let once = params.terms.once;
+    // `None` is the idempotency key. `finish` applies `once`, as it does for a real acquire.
     let acquire = command::one_with_extras(app, lock.clone(), params, None).await?;
     let acquire = command::finish(app, acquire, once)?;
     let dry_run = app.service.dry_run(&app.request, &lock, &acquire).await?;

@@ -80,7 +80,8 @@ fn parse_lease_ids(texts: &[String]) -> Result<Vec<LeaseId>, ApiError> {
     texts.iter().map(|text| name::lease_id(text)).collect()
 }
 
-/// Describes what the report has done with one lease.
+/// Describes what a failure report has done with one lease. The wire has no status for a rejection,
+/// so each is `Lost`, and `problem` gives the cause.
 async fn describe(app: &App, result: &outcome::FailedLease, now: LeaseTime) -> FailedLease {
     let (status, lock, token) = match result {
         outcome::FailedLease::Released(ended) => {
@@ -120,8 +121,9 @@ pub(crate) async fn release_kept(mut request: ApiRequest) -> Result<Response, Ap
     body::expect_nothing(&request.bytes().await?)?;
     let sent_id = command::request_id(parameters.text("request_id"), request.idempotency_key()?)?;
 
-    // A kept lock does not expire, so its release can wait for a retry, and is never exempt from
-    // the rate limit. It uses the separate budget, which a loop of acquires does not exhaust.
+    // A kept lock stays held after its work has failed. It does not expire, so its release can wait
+    // for a retry, and is never exempt from the rate limit. `false` charges the separate budget for
+    // unknown leases, which a loop of acquires does not exhaust.
     let app = &request.app;
     app.caller().count_upkeep(|| false)?;
 

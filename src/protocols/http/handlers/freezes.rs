@@ -122,6 +122,7 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         return Ok(json_response(&scheduled_freezes::create(app, plan).await?));
     }
 
+    // The mode is shared, so that one scope can have several freezes at once.
     let claim = Claim {
         lease_id: app.service.mint_lease_id(),
         name: covers.of_freeze(),
@@ -137,6 +138,7 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         Acquire { request_id, metadata, ..Acquire::new(Claims::One(claim), owner, lifetime) };
     let options = AcquireOptions { max_hold, except, ..AcquireOptions::default() };
     let extras = AcquireExtras { options, holder, ..AcquireExtras::default() };
+    // `finish` adds a request id if a named holder has sent none. `None` means no scheduled job.
     let command = Command::from(command::finish(app, freeze.with_extras(extras), None)?);
 
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
@@ -173,10 +175,13 @@ async fn held_locks(app: &App, covers: &LockName, freeze_id: LeaseId) -> Vec<wir
     let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
 
+    // `frozen_locks` reads the local state, once this node has applied the lease `freeze_id`. It
+    // needs no `inspect` permission, because a rejected acquire would reveal the same holders.
     let mut running = Vec::new();
     let mut after = None;
     for _ in 0..PAGES_MAX {
-        // A single lock is not scanned as a prefix, which would also match longer names.
+        // A single lock is not scanned as a prefix, which would also match longer names. The 0 is
+        // the number of waiters to read.
         let page = if is_one_lock {
             let lock = app.service.frozen_locks(freeze_id, typed::lock(covers.clone(), 0)).await;
             lock.map(|lock| (lock.now, vec![lock.body], None))
@@ -208,6 +213,8 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "lock", "consistency"])?;
     let lock = parameters.text("lock").map(name::checked).transpose()?;
     let prefix = parameters.prefix()?.to_owned();
+    // Plans are scheduled freezes. They always come from this node's state, whatever `consistency`
+    // says. `list` omits those that the caller may not see, so it can precede the check below.
     let plans = scheduled_freezes::list(&request.app, lock.as_ref(), &prefix);
     let service = &request.app.service;
     let caller = request.app.caller();

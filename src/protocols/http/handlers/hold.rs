@@ -128,7 +128,8 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
 
     let idempotency_key = request.idempotency_key()?;
     let is_plain_text = plain_text::is_requested(request.headers());
-    // A client of an event stream reconnects automatically, and must then find its own lease.
+    // A client of an event stream reconnects automatically, and must then find its own lease. A
+    // plain text client, such as curl, does not reconnect.
     if !is_plain_text && parameters.text("request_id").or(idempotency_key).is_none() {
         return Err(ApiError::bad_request(
             "`request_id` is required: a UUID that lets you resume the hold after a reconnect",
@@ -139,8 +140,8 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     let params = acquire_request(&parameters, grace_ms)?;
     let acquire = command::one(app, lock.clone(), params, idempotency_key).await?;
 
-    // Check the permission, the age of a JWT and the stream limits before the stream starts, while
-    // the status code can still report a failure.
+    // Check the permission, the age of a JWT (`continue_work`, which proposes nothing) and the
+    // stream limits before the stream starts, while the status code can still report a failure.
     app.service.permit(app.caller(), Action::Acquire, Scope::Name(lock.as_str()))?;
     app.service.continue_work(&app.request, RpcRequest::Propose(acquire.clone())).await?;
     let permit = app.service.stream_permit(app.caller())?;
@@ -238,6 +239,7 @@ impl HoldEvent {
     fn into_event(self) -> Bytes {
         match self {
             Self::Queued(event) => {
+                // The field makes a browser reconnect sooner, before its queue position expires.
                 [RETRY_FIELD, &sse::event("queued", None, &event)].concat().into()
             }
             Self::Ping | Self::Renewal { new_waiters: None, .. } => sse::ping(),

@@ -221,7 +221,8 @@ pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
     response.name = caller.credential_name().map(str::to_owned);
     response.rights = caller.rights().iter().map(ToString::to_string).collect();
 
-    // An anonymous caller has no identity, and therefore no usage.
+    // An anonymous caller has no identity, and therefore no usage. Unlike in `/v1/usage`, the
+    // connections and rates are only this node's.
     if let Some(name) = caller.credential_name() {
         let report = request.app.service.local_usage(Some(name));
         response.usage = report.identities.get(name).map(wire_usage).unwrap_or_default();
@@ -232,6 +233,7 @@ pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
         workload.issuer.clone_from(&jwt.issuer);
         workload.subject.clone_from(&jwt.subject);
         workload.run.clone_from(&jwt.run);
+        // JWTs expire by the median of the voters' clocks, which may differ from this node's.
         workload.expires_in_ms =
             jwt.expires_at_ms.saturating_sub(request.app.service.cluster_wall_ms());
         response.workload = Some(workload);

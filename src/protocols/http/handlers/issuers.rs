@@ -58,6 +58,8 @@ pub(crate) async fn put(mut request: ApiRequest) -> Result<Response, ApiError> {
         (None, None) => KeySource::Discovery { authorities: Vec::new() },
     };
 
+    // Warn of credentials that anybody could use with the new URL. This precedes the change,
+    // because it compares the URL with the stored one.
     let warnings = request.app.service.warnings_for_issuer_url(&name, &url);
     let issuer = IssuerRequest { name: name.clone(), url, keys, dry_run };
     let decision = request.app.service.put_issuer(&request.app.request, issuer).await?;

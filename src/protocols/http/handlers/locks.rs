@@ -142,7 +142,8 @@ pub(crate) async fn inspect(
     lock.why = Some(app.explain(&contention::of_view(view), now).await);
     lock.staleness_ms = staleness;
 
-    // The view has no freezes or build numbers, so they come from this node's state.
+    // The view has no freezes or build numbers, so they come from this node's state, even for a
+    // linearizable read. A request with a higher build number replaces waiters with lower ones.
     let (freezes, granted_build) = app.service.coordination_of(app.caller(), &view.name);
     let freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
     let mut inspected = wire::InspectedLock::new(lock, freezes, granted_build);
@@ -277,8 +278,8 @@ pub(crate) async fn force_release(mut request: ApiRequest) -> Result<Response, A
     let lock_delay = delay_ms.map(LockDelay::new).transpose()?;
     let reason = Reason::new(parameters.text("reason").unwrap_or(contention::UNSPECIFIED))?;
 
-    // User-supplied text is logged as strings, which the log quotes. Unquoted, it could forge
-    // further fields.
+    // The attempt is logged whatever its outcome. User-supplied text is logged as strings, which
+    // the log quotes. Unquoted, it could forge further fields.
     tracing::info!(
         audit = true,
         lock = lock.as_str(),

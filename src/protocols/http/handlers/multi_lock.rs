@@ -105,6 +105,7 @@ pub(crate) async fn hand_over(mut request: ApiRequest) -> Result<Response, ApiEr
         hand_over.holder = Some(Box::new(ReceivingHolder { ttl: holder.ttl(), id: holder.id }));
     }
 
+    // The outcome of a hand-over is the grant of the new lease, so it decodes like an acquire.
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(hand_over)).await?;
     Ok(json_response(&translate::named_lease(&grant, now)))
 }

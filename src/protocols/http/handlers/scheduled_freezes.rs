@@ -110,7 +110,7 @@ pub(crate) async fn remove(mut request: ApiRequest) -> Result<Response, ApiError
 }
 
 /// Lists the scheduled freezes that cover `lock` or, without a lock, whose scope starts with
-/// `prefix`.
+/// `prefix`. Reads this node's state, and omits those that the caller may not see.
 pub(crate) fn list(app: &App, lock: Option<&LockName>, prefix: &str) -> Vec<wire::Plan> {
     let now_ms = app.service.wall_ms();
     let is_in_scope = |covers: &LockName| match lock {

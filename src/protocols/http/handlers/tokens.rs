@@ -115,6 +115,7 @@ pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError
     let kind = kind_of(params.certificate == Some(true), jwt, jwt_extension_ms)
         .map_err(ApiError::bad_request)?;
 
+    // Without `rights`, the credential inherits the stored permissions of its identity (`name`).
     let (rights, mut warnings) = if params.rights.is_empty() {
         (Vec::new(), Vec::new())
     } else {

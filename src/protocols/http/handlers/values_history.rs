@@ -158,7 +158,8 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
         }
     }
 
-    // An exception has the fencing token of its freeze.
+    // An exception has the fencing token of its freeze. The page lists the latest end first, so
+    // `rev` restores the order in which they ended.
     for exception in exceptions.into_iter().rev() {
         body.except.entry(exception.token.to_string()).or_default().push(exception.lock);
     }

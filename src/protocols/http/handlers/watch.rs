@@ -87,7 +87,9 @@ impl<'a> TimedEvent<'a> {
             holder = translate::metadata_value(metadata, HOLDER_KEY);
             background = translate::metadata_value(metadata, BACKGROUND_KEY).is_some();
 
-            // The lease of a pipeline has the result of a failed command, but still works.
+            // The persistent lease of a named holder stores the result of a failed command, but its
+            // work goes on. The result is shown only once the lease ends, or is kept after the
+            // failure.
             let has_ended = matches!(event.kind, EventKind::Ended { .. });
             if has_ended || translate::metadata_value(metadata, KEPT_KEY).is_some() {
                 result = translate::metadata_value(metadata, RESULT_KEY);
