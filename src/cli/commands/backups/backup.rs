@@ -81,7 +81,8 @@ pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(),
     let is_stdout = args.file.as_os_str() == "-" && args.keep.is_none();
     if is_stdout {
         let mut download = request_backup(&client).await?;
-        // Stdout contains the backup, so no JSON problem may be appended.
+        // Stdout contains the backup, so `with_result` keeps a JSON error from being appended.
+        // Unlike a file, it cannot be read back for verification.
         receive(&mut download, &mut io::stdout()).await.map_err(CliError::with_result)?;
         confirm(&client).await;
         return Ok(());

@@ -334,6 +334,8 @@ fn describe_restore(
     let path = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let dir = path.display();
 
+    // `--beside` names backups of other members. The text also has the operator check the date,
+    // because the lower bound of the new fencing tokens is derived from the clock.
     let closed_locks = match report.closed_locks {
         Some(count) => format!(
             "{count} locks cannot be acquired until their TTL expires, because they are held only \

@@ -254,8 +254,8 @@ async fn explain_failed_removal(
     ))
 }
 
-/// Retries a membership change until it succeeds, fails with a non-transient error, or `time_limit`
-/// elapses.
+/// Retries a membership change for up to `time_limit` while its rejection is transient: a learner
+/// is still catching up, or another change is in progress.
 async fn retry_change<T, F>(time_limit: Duration, send: impl Fn() -> F) -> Result<T, CliError>
 where
     F: Future<Output = Result<T, ClientError>>,

@@ -140,6 +140,8 @@ pub(crate) async fn freeze(globals: &GlobalArgs, args: FreezeArgs) -> Result<(),
     let mut request = FreezeRequest::default();
     request.for_ms = args.for_ms();
     let Caller { owner, holder, .. } = Caller::new(globals, args.owner, args.holder);
+    // clap requires the name here. Only a named holder can lack an owner, and the server then uses
+    // the holder name.
     request.name = args.name.unwrap_or_default();
     request.owner = owner.unwrap_or_default();
     request.holder.clone_from(&holder);
@@ -341,6 +343,7 @@ pub(crate) async fn thaw(globals: &GlobalArgs, args: ThawArgs) -> Result<(), Cli
         return Ok(());
     };
 
+    // clap requires either --as or --reason with a name, and rejects both together.
     if let Some(holder_name) = args.holder {
         let released = client.holder(holder_name).lift(&name).await?;
         globals.show(&released, |released| renew_release::released(globals, released));

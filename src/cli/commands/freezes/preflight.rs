@@ -24,7 +24,8 @@ pub(super) async fn check(
     let caller = paced(|| client.credential()).await?;
     check_permissions(&caller, scopes)?;
 
-    // Updating or lifting a freeze takes nothing from a limit.
+    // Updating or lifting a freeze takes nothing from a limit. Lifting makes no room for the new
+    // entries either, because they are created first.
     if new_entries.is_empty() {
         return Ok(());
     }

@@ -108,6 +108,7 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     let client = globals.client();
 
     let AcquireArgs { names, mode, owner, options, lease, .. } = &mut args;
+    // With `--ci`, fill in the omitted options, such as the build number, from the CI job.
     ci_build::complete(names, mode.mode(), owner.as_deref(), options, &mut lease.metadata)?;
 
     // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
@@ -187,6 +188,8 @@ async fn join(
     mut request: LockRequest,
 ) -> Result<Option<Vec<Lease>>, CliError> {
     let holder = client.holder(&holder_name);
+    // This command has no leases of its own to exclude yet. The holder covers a lock if it keeps
+    // it, or if an enclosing `oarlock run` holds it.
     let others = OtherLeases::read(&holder, &[]).await?;
     if !request.names.iter().any(|lock| others.cover(lock)) {
         return Ok(None);
@@ -258,6 +261,7 @@ async fn acquire_leases(
         // Only a wait can outlast the TTL of the session, so only then is the session renewed.
         let session_id = if may_wait { request.session_id.clone() } else { None };
         let interrupted = async { Some(signals.next().await) };
+        // The empty callback ignores changes of the queue position.
         let acquiring = waiting::acquire(client, &request, has_new_id, |_| {}, interrupted);
         let wait_end = tokio::select! {
             wait_end = acquiring => wait_end,
@@ -273,6 +277,8 @@ async fn acquire_leases(
         );
         let (unused_leases, error) = match wait_end {
             WaitEnd::Granted(leases, trust) => {
+                // `trust` is the local deadline of the grant, which nothing will renew after this
+                // command. If the grant would already count as lost, this renews it.
                 match client.confirm_unguarded_grant(&leases, trust).await {
                     Ok(_trust) => return Ok(leases),
                     // Another command with the user's request id may have the same leases.

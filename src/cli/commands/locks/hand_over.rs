@@ -55,7 +55,8 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
         return Err(CliError::usage("specify who receives the lock: --owner, --as or --session"));
     }
 
-    // The id is generated here, so that the error after a lost response can show it to the user.
+    // A named holder keeps the lease as a persistent one, which affects its TTL. The request id is
+    // generated here, so that the error after a lost response can show it to the user.
     let mut request = args.lease.to_request(holder.is_some())?;
     request.owner = args.owner;
     request.holder = holder;

@@ -99,6 +99,7 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     let default_wait = if args.take_over.is_some() { Duration::MAX } else { Duration::ZERO };
     let options = AcquireOptionArgs {
         reason,
+        // `--for` is a maximum hold time, which ends the lease even though it has no TTL.
         max_hold: args.span,
         override_reason: args.override_reason,
         ..AcquireOptionArgs::default()

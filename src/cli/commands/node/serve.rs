@@ -192,6 +192,7 @@ pub(crate) async fn run(args: ServeArgs, mut config: Config) -> Result<(), CliEr
         endpoint: &config.traces_endpoint,
         sample_ratio: config.traces_sample_ratio,
         service_name: &config.traces_service_name,
+        // The data directory or a join token takes precedence over `config.node_id`.
         node_id: oarlock_node::node_id(&config, &first_start)?,
         transport: http_client::exchange_plaintext,
     })
@@ -255,6 +256,7 @@ fn log_to_stderr(config: &Config) -> Result<(), CliError> {
         "debug" | "trace" => "warn",
         _ => "off",
     };
+    // The setting may name modules by their paths in earlier releases, which are translated.
     let user_filter = with_current_targets(&config.log_level);
     let directives = format!("openraft={library_level},sled={library_level},{user_filter}");
     let filter = EnvFilter::try_new(directives)

@@ -188,8 +188,8 @@ async fn clear_lock(
         // One force release revokes a limited number of grants.
         let mut remaining_holders = lock.holder_count;
         loop {
-            // Without a lock-delay in the request, the lock stays closed for as long as its holders
-            // may be working.
+            // No token selects all holders. Without a lock-delay in the request, the lock stays
+            // closed for as long as they may be working.
             let released = client.force_release(&lock.lock, None, reason, None).await?.released;
             remaining_holders = remaining_holders.saturating_sub(released.len() as u64);
 
@@ -201,7 +201,8 @@ async fn clear_lock(
     } else if is_in_min_hold(inspected)
         && let Some(last_token) = lock.last_token
     {
-        // A lock-delay of 0 reopens the lock. The token spares a job that has acquired it since.
+        // The work is done, so a lock-delay of 0 can safely reopen the lock, which it could not
+        // during a real lock-delay. The token spares a job that has acquired it since.
         client.force_release(&lock.lock, Some(last_token), reason, Some(0)).await?;
     }
 

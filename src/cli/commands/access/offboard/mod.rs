@@ -87,7 +87,8 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     let (revoked_identities, kept_identities) = scope.identities(&client, &caller).await?;
     let mut inventory = Inventory::read(&client, &scope).await?;
 
-    // The identities go first, so that their clients create nothing new.
+    // The identities go first, so that their clients create nothing new. The empty list is that of
+    // the JWT issuers to store, because offboarding changes none.
     let mut request = IdentitiesRequest::default();
     request.remove.clone_from(&revoked_identities);
     submit(globals.client_options(), Vec::new(), request, dry_run).await?;
@@ -123,6 +124,8 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
         return Ok(());
     }
 
+    // A request by name lifts all freezes of that name. The freeze of a running command must stay
+    // to protect its work, so the other freezes of its name stay too (`blocked_freezes`).
     let message = if is_still_in_use {
         "a client keeps using these prefixes; remove its permissions with `oarlock tokens edit`, \
          and run the command again"

@@ -99,7 +99,7 @@ impl Items {
     /// the only other reason for which an unused lock is listed.
     pub(super) fn add_expiring(&mut self, inventory: &Inventory) {
         // The freeze of a running command is not lifted, because it protects that command's work. A
-        // blocked freeze has the same name as such a freeze, and no request lifts it alone.
+        // blocked freeze has the same name, and a request by name would lift both.
         for freeze in &inventory.running_freezes {
             self.add(ItemKind::RunningFreezes, &freeze.name, 1);
         }

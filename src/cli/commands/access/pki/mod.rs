@@ -266,8 +266,8 @@ fn revoke(dir: &Path, names: &[String], crl_path: &Path, days: u32) -> Result<()
     write_file(&dir.join(REVOKED_FILE), &revocations, PUBLIC_MODE)?;
     write_file(crl_path, &crl, PUBLIC_MODE)?;
 
-    // A renewal reuses the key in `dir`, and with it the revoked serial number. It never reads a
-    // key from elsewhere, so such a key is left alone.
+    // A serial number is a hash of the public key, and a renewal reuses the key in `dir`, so the
+    // new certificate would be revoked too. A key elsewhere is never reused, and is left alone.
     for key_path in key_paths.iter().filter(|path| path.starts_with(dir) && path.exists()) {
         let new_path = key_path.with_extension("key-revoked");
         fs::rename(key_path, &new_path).map_err(io_error_at(key_path))?;

@@ -79,7 +79,7 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
         return Err(CliError::usage(format!("{} has no certificate for node {id}", dir.display())));
     }
 
-    // `pki revoke` may have renamed the key already.
+    // Renaming the key takes the node off the list. `pki revoke` may have done so already.
     let key_path = node_file(dir, id, "key");
     if key_path.exists() {
         let new_path = node_file(dir, id, "key-forgotten");

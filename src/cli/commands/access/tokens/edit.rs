@@ -100,6 +100,7 @@ pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), Cli
     let mut response = globals.client().change_identities(&request).await?;
 
     response.warnings.extend(prefix_warnings);
+    // The output is shared with `tokens apply`, which can also change JWT issuers.
     let changes = AccessChanges { issuers: Vec::new(), identities: response };
     changes::show(globals, &changes, args.dry_run);
     Ok(())

@@ -36,7 +36,7 @@ pub(crate) async fn submit(
     }
 
     // The node extends its own deadline by the same time, because it writes each identity
-    // separately.
+    // separately. `prune` may remove any number of them, and gets the longest time.
     let identity_count = request.identities.len() + request.remove.len();
     let write_time = identities_write_time(identity_count, request.prune);
     options.deadline = options.deadline.saturating_add(write_time);

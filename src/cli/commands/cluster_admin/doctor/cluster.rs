@@ -254,7 +254,8 @@ fn states(reports: &[NodeReport]) -> Finding {
         voters.filter(|voter| condition(voter)).map(|voter| voter.node_id).collect()
     };
 
-    // The leader of a release before 0.5.0 reports only a count.
+    // `comparisons` has the result of the leader's latest comparison with each voter. The leader of
+    // a release before 0.5.0 reports only a count of those that differ, as a metric.
     let different = nodes_where(|voter| voter.differs);
     let count = reports.iter().filter_map(|report| number(&report.metrics, DIVERGED_METRIC)).max();
     let difference = if different.is_empty() {

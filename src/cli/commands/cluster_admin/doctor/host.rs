@@ -149,7 +149,8 @@ fn audit(config: &Config) -> Option<Finding> {
 async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
     let path = path.display();
 
-    // A call to a hung disk cannot be cancelled, so the directory is read on another thread.
+    // A call to a hung disk cannot be cancelled, so the directory is read on another thread. The
+    // default `FirstStart` has no join token, so a node without data gets the configured id.
     let node_config = config.clone();
     let task = tokio::task::spawn_blocking(move || {
         oarlock_node::node_id(&node_config, &FirstStart::default())

@@ -17,7 +17,8 @@ const WARN_S: i64 = 14 * DAY_S;
 /// only in the last third of its lifetime.
 const SHORT_LIFE_S: i64 = 9 * DAY_S;
 
-/// `usage` is `None` if no node has reported it.
+/// Runs the checks that rely on the nodes' metrics. `usage` is the use of resources by each
+/// identity, or `None` if no node has reported it.
 pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Check> {
     // Without these metrics, the checks below would find no problem and wrongly pass. The metric of
     // the limits serves as a sample of them.
@@ -31,7 +32,9 @@ pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Chec
     }
 
     let mut checks = examine_metrics(&nodes, usage);
-    // All nodes report the same tokens and credentials, but each has its own connections and files.
+    // Most checks must not pass while a member lacks the metrics, because each node has its own
+    // connections and files. The exceptions need only one node: all nodes report the same tokens,
+    // and the quotas are checked from `usage`.
     for Check { check, finding } in &mut checks {
         if !matches!(*check, "tokens" | "quotas") {
             *finding = unless_incomplete(finding.clone(), reports, has_metrics);

@@ -60,7 +60,8 @@ impl GateState {
             }
 
             // The response lists only the oldest holders of a shared lock. The history has the
-            // latest grants, of which those without an end are still held.
+            // latest grants, of which those without an end are still held. A holder that is in
+            // neither gets no exemption from a freeze, which errs on the safe side.
             if lock.holder_count > lock.holders.len() as u64 {
                 let history = client.history(&lock.lock, None, HISTORY_PAGE_MAX).await?;
                 for grant in &history.grants {

@@ -49,7 +49,8 @@ pub(crate) async fn show(
     name: &str,
     range_max: Duration,
 ) -> Result<(), CliError> {
-    // The history has neither the current waiters nor the active freezes, so they are read too.
+    // The history has neither the current waiters nor the active freezes, so they are read too. All
+    // freezes are needed, because one of a shorter prefix also blocks these locks.
     let client = globals.client();
     let locks = if name.ends_with('/') {
         // `/` means all locks. No name starts with a slash, so their prefix is the empty one.

@@ -88,8 +88,9 @@ async fn find_contended_locks(client: &Client, prefix: &str) -> Result<Contended
         cursor = page.cursor;
         page_count += 1;
 
-        // With many locks, the overview finds all queues in one request. Earlier releases do not
-        // support it, and the scan then continues.
+        // With many locks, the first page (offset 0) of the overview finds the queues in one
+        // request, because it lists them first. Earlier releases do not support it, and the scan
+        // then continues.
         if page_count == 1
             && cursor.is_some()
             && let Ok(overview) = client.overview(prefix, 0, PAGE_SIZE).await

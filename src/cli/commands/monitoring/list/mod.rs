@@ -127,7 +127,7 @@ impl ListResult {
 /// delay keeps a lock without holders unavailable: it is either a lock-delay, or the rest of a
 /// minimum hold time (`in_shortest_hold`).
 async fn read_delays(client: &Client, prefix: &str) -> Delays {
-    // The listing itself has succeeded, and is still useful without the delays.
+    // Read the first page (offset 0). If that fails, the listing is still useful without delays.
     let overview = match client.overview(prefix, 0, OVERVIEW_LOCKS_MAX).await {
         Ok(overview) => overview,
         Err(error) => {

@@ -143,7 +143,8 @@ async fn read_progress(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> 
         }
     };
 
-    // A cursor without a revision stands for the revision at which the value was written.
+    // The first instance starts at the present, and writes a cursor without a revision. That stands
+    // for the revision at which the value was written.
     let stored_revision = stored.revision.unwrap_or(value.revision);
     Ok(CursorRecord {
         revision: Some(stored_revision).max(unsaved.revision),

@@ -135,7 +135,8 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
     let stopped = stop_signal();
     tokio::pin!(stopped);
 
-    // A dry run posts nothing, so it needs neither a webhook nor an election.
+    // A dry run posts nothing, so it needs neither a webhook nor an election. It acquires no lock,
+    // and `LOCK_PREFIX` only stands in for the name of one.
     if args.dry_run {
         let watcher = EventWatcher::new(&client, &args, None, LOCK_PREFIX);
         return tokio::select! {

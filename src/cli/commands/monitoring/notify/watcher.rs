@@ -77,7 +77,8 @@ impl<'a> EventWatcher<'a> {
         let mut next_scan_at = Instant::now();
         loop {
             // Long waits and holds cause no events, so a periodic scan of the locks finds them. A
-            // scan that is due goes first, so that a busy stream cannot postpone it.
+            // scan that is due goes first, so that a busy stream cannot postpone it. It also saves
+            // the revision that `watch` has reached in the cursor.
             let result = if Instant::now() >= next_scan_at {
                 let result = self.scan(&mut thresholds, &mut cursor, &watch).await;
                 // A slow scan lengthens the interval, to limit the load on the cluster.

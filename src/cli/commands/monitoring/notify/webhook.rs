@@ -221,6 +221,7 @@ fn classify_response(
     // Without a `Retry-After` header, the backoff is `None`, and the caller uses its own, which
     // grows.
     let backoff = if is_transient {
+        // Discord may state the header in milliseconds, which would be read as a very long wait.
         let is_discord = format == PayloadFormat::Discord;
         let backoff_max = if is_discord { DISCORD_RETRY_AFTER_MAX } else { RETRY_AFTER_MAX };
         retry_after(headers).map(|backoff| backoff.clamp(BACKOFF_MIN, backoff_max))
