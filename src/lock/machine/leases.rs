@@ -166,6 +166,8 @@ impl Machine {
     }
 
     /// Swaps the locks and queue positions of two waiting leases of one request.
+    /// This moves the locks chosen for an any-of request to its first lease ids, by which its
+    /// client identifies the grants.
     pub(crate) fn swap_locks(&mut self, one_id: LeaseId, other_id: LeaseId) {
         // The ids come from the list of the request's leases, which the import of a snapshot does
         // not verify. A lease may therefore be missing.

@@ -472,6 +472,7 @@ impl Machine {
         let revision = lock.map(|lock| lock.revision);
         let lock = lock.unwrap_or(Lock::free());
 
+        // `line` is the order of service, which differs from that of the queue under a freeze.
         let mut waiters = Vec::new();
         for (lease_id, position) in self.line(lock).take(waiters_max).zip(1_u64..) {
             waiters.extend(self.waiter(lease_id, position));

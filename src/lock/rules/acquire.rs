@@ -135,6 +135,7 @@ impl Machine {
     }
 
     /// Grants one lock of a request that `decide` has accepted. Returns `None` if no token is left.
+    /// The caller then omits this lock from the outcome.
     #[inline]
     fn grant_claim(
         &mut self,
@@ -204,6 +205,8 @@ impl Machine {
                 self.grant_waiters(&claim.name, ctx);
             }
         }
+        // This is the outcome even if the request has just been granted. As for any waiter, an
+        // event reports the grant.
         Outcome::Queued(positions)
     }
 

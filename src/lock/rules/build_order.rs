@@ -198,6 +198,7 @@ impl Machine {
             let superseded = self.superseded_waiters(&sequence, lock, build, Some(options));
             builds.waiting.len().saturating_sub(superseded.len())
         } else {
+            // The entries are (build, queue ticket), so this counts the equal and higher builds.
             builds.waiting.range((build, 0)..).count()
         };
         if remaining >= limit {
@@ -311,6 +312,7 @@ impl Machine {
     }
 
     /// Like [`Self::record_build`], with the build and the override of a request for that lease.
+    /// That is, stores the number as the lock's latest build, and ends the older builds that wait.
     pub(crate) fn record_requested_build(
         &mut self,
         lease_id: LeaseId,
@@ -331,6 +333,7 @@ impl Machine {
         }
 
         self.keep_build(lock_slot, &sequence, build, lease_id, ctx);
+        // `None` says that this build holds the lock already, so no freeze blocks it.
         if ctx.rules.supersedes_only_older_builds() {
             self.end_superseded(&sequence, build, None, ctx);
         }

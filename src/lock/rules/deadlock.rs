@@ -158,6 +158,7 @@ impl Machine {
                 ticket,
             }
         });
+        // `None`: no lease is being handed over to the target.
         CycleSearch::new(self, target, None).run(edges)
     }
 
@@ -370,7 +371,8 @@ impl<'a> CycleSearch<'a> {
         }
 
         // Walk towards the front of the queue. The claim cannot overtake a waiter, so whatever
-        // blocks that waiter blocks the claim too.
+        // blocks that waiter blocks the claim too. `behind` collects the modes of the claim and of
+        // the waiters passed so far.
         let limit = lock.permit_limit().unwrap_or(0);
         let mut behind = QueuedModes { limit, ..QueuedModes::default() };
         behind.add(edge.mode);

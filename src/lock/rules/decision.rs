@@ -191,6 +191,7 @@ impl Machine {
         if self.anchor_for(request, claim).is_some() {
             return self.decide_join(request, claim, lock);
         }
+        // Reject a superseded build, and a different permit limit unless the claim may wait.
         self.check_limit_and_build(request, claim, lock)?;
 
         // A new request must not overtake a waiter, or get a lock that a lock-delay or a minimum
@@ -206,6 +207,7 @@ impl Machine {
             return Ok(Decision::Grant);
         }
 
+        // A request that waits is also queued if only the limit of holders is in its way.
         if request.may_wait() {
             self.check_queue_capacity(request, claim, lock)?;
             return Ok(Decision::Queue);

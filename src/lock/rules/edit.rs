@@ -86,6 +86,7 @@ impl Machine {
         let old_reason = if was_held { lease.reason().map(String::from) } else { None };
 
         self.rewrite_lease(lease_id, change);
+        // A change is a use of the lease's named holder, if any, and restarts that holder's TTL.
         self.record_holder_use(lease_id);
 
         // Watchers are notified only if the end or the reason of an existing grant has changed.

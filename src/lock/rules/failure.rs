@@ -57,6 +57,8 @@ impl Machine {
     /// lease, and the caller continues with the others of the report.
     ///
     /// After `Stopped`, a part of the work may still be running, so the lock-delay applies.
+    /// `check_may_fail` rejects a lease under which no client can have worked, or that cannot be
+    /// kept as the report asks.
     fn fail_lease(
         &mut self,
         lease_id: LeaseId,

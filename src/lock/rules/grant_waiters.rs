@@ -83,7 +83,8 @@ impl Machine {
             affected.extend(self.thaw(covered));
         }
 
-        // The most common case: nobody is waiting.
+        // The most common case: nobody holds or awaits the lock. A changed permit limit would keep
+        // it from being idle, so that is dropped first, once no claim has permits.
         self.drop_unused_permit_limit(lock_slot, name);
         if self.remove_if_idle(lock_slot, name) {
             return affected;
@@ -116,7 +117,8 @@ impl Machine {
             let needs_all_locks = group.is_some() && !lease.is_any();
             affected.extend(self.grant_request(lease_id, ctx));
             if needs_all_locks {
-                // The request has left this queue too, but this loop already continues with it.
+                // The request has left this queue too, but this loop already continues with it. An
+                // any-of request reports only the locks that it did not get.
                 affected.retain(|(other_slot, _)| *other_slot != lock_slot);
             }
         }
@@ -195,6 +197,8 @@ impl Machine {
         self.rewrite_lease(lease_id, |lease| {
             lease.state = LeaseState::Held(GrantState { token, ..held });
         });
+        // A grant is a use of the holder's name: it restarts the holder's TTL, and lets its other
+        // waiters join afterwards.
         if is_named {
             self.record_holder_use(lease_id);
         }

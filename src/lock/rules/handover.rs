@@ -70,6 +70,7 @@ impl Machine {
         };
         let is_in_group = false;
         let grant = self.start_grant(successor_id, successor, is_in_group, ctx);
+        // The successor has just been inserted as held, so only a bug can leave it without a grant.
         Ok(grant.map_or(Outcome::Done, Outcome::granted))
     }
 

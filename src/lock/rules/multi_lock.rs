@@ -36,6 +36,7 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Vec<(SlotId, LockName)> {
         let needed = self.table().needed_by(next_id);
+        // `ready_of` returns the leases of the group that could be granted now.
         let chosen = if needed == 1 { alloc::vec![next_id] } else { self.ready_of(group) };
         let (granted, spare) = group.split_at(needed.min(group.len()));
 

@@ -33,6 +33,7 @@ impl Machine {
     /// checked against freezes.
     ///
     /// `New` means that no waiter is eligible, so a new request would overtake nobody.
+    /// `Unknown` means that the scan has reached its limit, and nobody may be granted.
     pub(crate) fn next_waiter(&self, lock: &Lock, known_unblocked: Option<LeaseId>) -> NextWaiter {
         let Some(front_id) = lock.queue.front() else { return NextWaiter::New };
         if !self.has_freezes() {
@@ -107,6 +108,7 @@ impl Machine {
             let index = group.iter().position(|member_id| self.is_frozen_for(*member_id))?;
             return Some(index.saturating_add(1));
         }
+        // Any other waiter is blocked in this queue if this lock is frozen for it.
         if self.is_frozen_for(lease_id) {
             return Some(1);
         }
@@ -215,6 +217,7 @@ impl Machine {
     /// Re-evaluates the queues of the multi-lock requests that a new freeze blocks, because the
     /// waiters behind them may now skip them. Single-lock waiters need no such pass: they are not
     /// ahead of any waiter that the freeze lets through.
+    /// `covered` is the lock name or prefix that the freeze applies to.
     pub(crate) fn skip_blocked_requests(&mut self, covered: &str, ctx: &mut ApplyContext) {
         let mut claims_left = CLAIMS_PASSED_AT_ONCE_MAX;
         let mut affected: BTreeMap<LockName, SlotId> = BTreeMap::new();

@@ -148,6 +148,8 @@ impl Machine {
         let mut old_bytes = 0_usize;
         let mut new_bytes = 0_usize;
         for op in &txn.ops {
+            // Freezes affect only whether a lock without holders is free, so no bypass matters
+            // here.
             let old_payload = match self.key_at(&op.name, &BypassedFreezes::None) {
                 KeyState::Held { attached, .. } => Some(&attached.payload),
                 KeyState::Free | KeyState::Other(_) => None,

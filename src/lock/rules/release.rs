@@ -150,6 +150,8 @@ impl Machine {
         // Leases with the same token are one grant.
         ended.dedup_by_key(|end| end.token);
 
+        // Only this can shorten the time for which the lock is closed, and it has no effect on an
+        // open lock. `close_lock` below closes an open one, but never shortens the time.
         if replaces_delay {
             self.set_reopen_time(name, closed_until, ctx);
         }

@@ -103,6 +103,7 @@ impl Machine {
         // Waiters are granted only now, so that the ending session gets no lock. Ending the leases
         // has taken some of the time that the command has for grants. The slots stay valid
         // throughout the loop, because nothing creates a new lock.
+        // `ends_per_grant` ends cost as much as one grant.
         ctx.grant_budget.reduce(leases.len() / self.limits().ends_per_grant.max(1));
         for (name, lock_slot) in &affected {
             self.grant_waiters_at(*lock_slot, name, ctx);

@@ -27,6 +27,8 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
+        // Even a take-over is rejected for a superseded build, or for a different permit limit
+        // unless it may wait.
         self.check_limit_and_build(request, claim, lock)?;
 
         // One command revokes a bounded number of grants, which may not be all of them. A take-over
@@ -73,7 +75,8 @@ impl Machine {
         let take_over = request.take_over().must_exist().ok_or(Rejection::ClaimsInvalid)?;
         let claim = request.single().must_exist().ok_or(Rejection::ClaimsInvalid)?;
 
-        // The force release closes the lock, so no waiter gets it before the request is queued.
+        // Without an explicit delay (`None`), the force release closes the lock for as long as the
+        // holders may be working. No waiter gets it before the request is queued at the front.
         if !is_open {
             self.force_release(&claim.name, ForceTarget::All, &take_over.reason, None, ctx);
             return Ok(self.enqueue(request, only_lock, ctx));

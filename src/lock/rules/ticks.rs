@@ -117,6 +117,8 @@ impl Machine {
             return Ok(outcome);
         }
 
+        // Only the first lock records the run, because different jobs may share the others. Older
+        // feature levels use all. `free_tick` rejects the start if its tick has run.
         let mut ticks = Vec::new();
         for claim in self.job_claims(request) {
             ticks.push((claim, self.free_tick(&claim.name, start)?));

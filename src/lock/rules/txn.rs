@@ -360,6 +360,8 @@ impl Machine {
         let mut cost = TxnCost::default();
         let mut plan = Vec::with_capacity(txn.ops.len());
         for (op_index, op) in (0..).zip(&txn.ops) {
+            // The state of the operation's lock before the transaction: free, held with a payload,
+            // or unavailable. In the last case, `plan` refuses any mutation.
             let key = self.key_for(op, &bypassed);
             if key.meets(&op.precondition)
                 && let Some(planned) = key.plan(&op.mutation, &mut cost)
@@ -458,6 +460,8 @@ impl Machine {
             mode: Mode::Exclusive,
             lock_delay: LockDelay::NONE,
         };
+        // The TTL is stored with the payload, where a write can change it, so the lease has no
+        // lifetime or hold limits of its own.
         let held = GrantState {
             expires_at,
             ..self.new_grant_state(token, LeaseLifetime::Forever, None, ctx)
@@ -511,6 +515,8 @@ impl KeyState<'_> {
             TxnEffect::Nothing | TxnEffect::Release => None,
         };
 
+        // A release or a smaller payload offsets nothing, so `cost` is an upper bound after each
+        // operation, whatever their order.
         let growth = bytes_of(new_payload).saturating_sub(bytes_of(old_payload));
         cost.payload_bytes = cost.payload_bytes.saturating_add(growth);
         Some(PlannedOp { effect, lease_id })

@@ -41,6 +41,8 @@ impl Machine {
             let until = self.now().plus_ms(close_for_ms);
             if until > self.now() {
                 self.find_or_insert_lock(name);
+                // No account pays for the closed lock. One that is closed long enough is not
+                // counted.
                 if self.close_lock(name, until, None) {
                     closed_count = closed_count.saturating_add(1);
                 }

@@ -40,12 +40,16 @@ impl Machine {
             return None;
         }
 
+        // The floor normally follows the wall clock, at about a million tokens per second. The jump
+        // thus far exceeds the number of events that the old cluster can have emitted since.
         self.skip_revisions(ceiling.0.saturating_sub(self.token_ceiling().0));
         self.raise_token_ceiling(ceiling);
         self.forget_node_records();
 
-        // A grant is claimed once its client knows of it. Only those are renewed, so a renewal
-        // succeeds and emits no event, and the context needs no wall-clock time.
+        // A grant is claimed once its client knows of it. Renewing any other would claim it for a
+        // client that may be gone. If its client claimed it after the backup, only fencing protects
+        // that client, as with every later grant. Renewing a claimed grant emits no event, so the
+        // context needs no wall-clock time.
         let claimed = self.leases().iter().filter(|(_, lease)| lease.is_claimed());
         let lease_ids: Vec<LeaseId> = claimed.map(|(lease_id, _)| lease_id).collect();
         let mut ctx = ApplyContext::new(self.rules(), 0);
@@ -63,7 +67,8 @@ impl Machine {
             self.extend_holder(id, NewHolderTtl::Keep);
         }
 
-        // No lease began or ended, so there is nothing to reconcile.
+        // The renewals have marked named holders as changed. No lease began or ended, so the marks
+        // can be dropped.
         while self.pop_changed_holder().is_some() {}
         Some(ceiling)
     }

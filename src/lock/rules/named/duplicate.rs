@@ -121,7 +121,8 @@ impl Machine {
                 ExistingLeases::Waiting(_) => return Err(self.rejection_for_missing_lock(request)),
             }
             self.check_dedup_capacity(request.request_id)?;
-            // The request creates no lease, so a tombstone lets its retry be recognized.
+            // The request creates no lease. A tombstone for its unused lease id, as if that had
+            // been released at once, lets its retry be recognized.
             self.record_without_lease(request, first, EndReason::Released);
 
             // The default TTL is only for new leases.
@@ -176,6 +177,7 @@ impl Machine {
                     lease.restate(request, rules);
                     lease.set_latest_end(end, now);
                     lease.change_options(|own| {
+                        // `except` lists the locks that a freeze leaves unfrozen.
                         own.except.clone_from(&options.except);
                         own.adopt_build(options, rules);
                     });
@@ -235,6 +237,7 @@ impl Machine {
             });
         }
 
+        // Only report the queue positions. Attaching here would cancel the grace period set above.
         let attaches = false;
         self.resume(first_id, attaches, ctx)
     }

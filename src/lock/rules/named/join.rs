@@ -321,6 +321,7 @@ impl Machine {
         let Some(holder) = self.holder_of_lease(lease) else { return };
         let Some(token) = lease.token().must_exist() else { return };
         let Some(lock) = self.locks().at(lease.lock).must_exist() else { return };
+        // The heir is the remaining lease with the lowest id, which represents the grant.
         let Some(heir_id) = self.table().holder(lock, token).must_exist() else { return };
 
         // The leases of running commands have read their maximum hold time from the holder's

@@ -81,6 +81,8 @@ impl Machine {
                 // A waiter may have left this queue because of a change at another lock.
                 self.grant_waiters(&name, ctx);
             }
+            // The change may have left only persistent leases that are exempt from the holder's
+            // TTL.
             self.drop_unused_ttl(&id);
 
             // Bound leases, such as a Terraform state lock, end with the holder or its commands.
@@ -238,7 +240,8 @@ impl Machine {
         }
 
         // Bound leases, such as a Terraform state lock, protect work under the holder's other
-        // locks. Close their locks for as long as any of those.
+        // locks. Close their locks for as long as any of those, including the locks that the holder
+        // has left earlier (`holder_delay_until`).
         let held = self.group_members(&leases).filter(|lease| lease.held().is_some());
         let latest_delay = held.filter_map(|lease| self.lock_delay_until(&lease.name)).max();
         self.delay_bound(&leases, latest_delay.max(self.holder_delay_until(&release.holder)));

@@ -74,6 +74,7 @@ impl Archive {
     /// Archives or drops a grant that leaves the ring.
     ///
     /// The ring has the latest grants of all locks, and the archive the last few of each lock.
+    /// `token_last` is the cluster's highest token, and becomes `since` in a new row.
     pub(super) fn take(
         &mut self,
         grant: PastGrant,

@@ -263,6 +263,7 @@ impl EndedGrants {
 
     /// Appends an ended grant. If the ring is full, its oldest chunk moves to the archive.
     /// `token_last` is the cluster's highest token.
+    /// A lock that enters the archive stores it, to tell its later grants from earlier ones.
     pub(crate) fn record(
         &mut self,
         grant: PastGrant,
