@@ -432,10 +432,13 @@ impl Batcher {
         let is_newer = needed_level > feature_levels::FIRST;
         let common_level = if is_newer { (self.common_level)() } else { feature_levels::FIRST };
         let lease_end = (self.lease_end)();
+        // A deferrable command, such as a renewal, can wait for others to share its entry without
+        // delaying a grant or shortening a lease.
         let is_deferrable =
             commands.as_ref().iter().all(|(command, _)| self.is_deferrable(command));
 
-        // The clock runs only during a leadership, and the batcher opens a little later.
+        // The clock runs only during a leadership. The batcher opens a little later, once the
+        // previous leader's waiters are detached, and is closed while the quorum is lost.
         let mut pending = lock(&self.pending);
         let at = match pending.clock.read(clock::now(), lease_end) {
             Some(at) if pending.is_open => at,
@@ -484,8 +487,8 @@ impl Batcher {
             // with a single command suggests that there is only one client, so nothing would join.
             yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
 
-            // The entry carries the feature level that all members support, which selects the rules
-            // by which it is applied.
+            // The entry carries the log's feature level, which selects the rules by which it is
+            // applied. It rises to the level that all members support, and never falls.
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
             let common_level = (self.common_level)();
@@ -565,8 +568,9 @@ impl InflightEntry {
         let Outcomes(outcomes) = match result {
             Ok(response) => response.data,
             Err(error) => {
-                // Raft rejects entries as soon as the leader lease expires. If the quorum returns
-                // before the next heartbeat, nothing else would suspend the batcher. An entry of an
+                // Raft rejects entries as soon as the leader lease expires, and a waiter's detach
+                // may be among them. Closing suspends the batcher until all waiters are detached
+                // again. The check at each heartbeat would miss a shorter outage. An entry of an
                 // earlier leadership must not suspend the current one.
                 let mut pending = lock(&self.batcher.pending);
                 if pending.leader == Some(self.leader) {

@@ -137,11 +137,15 @@ impl RaftReplicator {
     /// Builds the replicator. Nothing runs before [`Self::run`].
     pub fn new(params: ReplicatorParams) -> Arc<Self> {
         let node_id = params.peers.local.node_id;
+        // This must equal openraft's leader lease, for which a follower refuses other candidates.
         let leader_lease = params.election_timeout_max;
         let is_only_voter = Arc::new(AtomicBool::new(false));
 
-        // The replicator owns the batcher, so the batcher reads Raft's state through callbacks.
+        // The argument caps one step of the clock, so that a process pause expires no leases early.
         let lease_clock = LeaseClock::new(params.election_timeout_min);
+        // The replicator owns the batcher, so the batcher reads state through callbacks. `level` is
+        // the feature level (version of the replicated rules) that all members support. `ahead`
+        // counts a lock's waiters: an acquire that will only queue can wait for a fuller entry.
         let lease_end = lease_end_reader(&params.raft, Arc::clone(&is_only_voter), leader_lease);
         let level = common_level_reader(&params.raft, Arc::clone(&params.peers), leader_lease);
         let wall_ms = params.wall_ms;
@@ -177,8 +181,8 @@ impl RaftReplicator {
             disk_is_low: params.disk_is_low,
         };
 
-        // The transport needs the removed members and the recorded incarnations before any peer
-        // connects.
+        // The transport needs the removed members and the recorded incarnations (process runs)
+        // before any peer connects. The argument is the revision that was last published: none.
         replicator.publish_members(&mut Revision::default());
         Arc::new(replicator)
     }
@@ -243,9 +247,10 @@ impl RaftReplicator {
             ticks.tick().await;
             // The tracker detects a pause of this process from a gap between these calls.
             lock(&self.staleness_tracker).wake(clock::now());
+            // Without a quorum, queued commands would wait indefinitely behind those in flight.
             self.batcher.suspend_if_quorum_lost();
 
-            // The lease clock runs only on the leader.
+            // Reading the lease clock advances it. It runs only on the leader.
             let Some(lease_time) = self.batcher.lease_now() else { continue };
             let leadership = *self.leadership.borrow();
             let beacon = Beacon {
@@ -282,6 +287,7 @@ impl RaftReplicator {
             self.publish(serving_as.is_some());
 
             // Initialize a new leadership. Any change may have ended it, so start over after one.
+            // The cancelled initialization may have begun the batcher, which must then be ended.
             if let Some(leader) = elected_as
                 && serving_as.is_none()
                 && !is_transferring
@@ -653,6 +659,7 @@ impl Replicator for RaftReplicator {
 
         // Call these before the metrics are borrowed below. They borrow them too, and a second
         // borrow deadlocks while openraft waits to write them.
+        // On a follower, the age of its state stands in for the quorum age.
         let quorum_age = self.staleness();
         let comparisons = self.comparisons();
 
@@ -666,7 +673,8 @@ impl Replicator for RaftReplicator {
         let local = &self.peers.local;
         let stalled_recently = lock(&self.stall_detector).stalled_recently();
         let conflicting = local.verifier.conflicting_peers();
-        // Read this before the borrow as well: it may wait for the log.
+        // Read this before the borrow as well: a handshake holds the identity's mutex while it
+        // reads the log's state, so this may wait for the log.
         let cluster_id = local.identity().map(|identity| identity.cluster_id);
         let level = local.levels.status(self.node_id, members.iter().map(|member| member.id));
 
@@ -686,6 +694,7 @@ impl Replicator for RaftReplicator {
             comparisons,
             conflicting,
             stalled_recently,
+            // Whether sled, which holds the state store (the "view"), has deadlocked.
             view_hangs: self.machine.view_hangs(),
             level,
         }

@@ -49,6 +49,7 @@ pub fn build(
 pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
     // Retry at every heartbeat, without a growing backoff. Replication to a returning member then
     // resumes within two heartbeats, even if another member is lost at that time.
+    // openraft extrapolates from the listed delays, so three equal ones mean a constant delay.
     let backoff = format!("{0}ms {0}ms {0}ms", timing.heartbeat_interval_ms);
 
     Config {
@@ -59,8 +60,10 @@ pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
         election_timeout_max: timing.election_timeout_max_ms,
         // Pre-vote keeps a partitioned node from deposing a healthy leader when it reconnects.
         enable_pre_vote: Some(true),
-        // Resolves the deadlock in which a leader can receive from one half of the members and send
-        // only to the other.
+        // A leader without a quorum alternates between silence and sending, so that the others can
+        // elect a successor even if they still hear it. openraft requires each phase to last a
+        // leader lease plus an election timeout. Without this, a leader that can receive from one
+        // half of the members and send only to the other would deadlock the cluster.
         quorum_loss_probe_interval: Some(2 * timing.election_timeout_max_ms),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_log_entries),
         // The `purge` module decides how much of the log is kept.

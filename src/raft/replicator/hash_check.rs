@@ -273,6 +273,7 @@ impl RaftReplicator {
 
         let mut hashes = MemberHashes::from([(self.node_id, self.machine.sums())]);
         let other_voters = voters.iter().copied().filter(|id| *id != self.node_id);
+        // The scope also sets the timeout, which is short for `Quorum` because clients are waiting.
         let mut requests: FuturesUnordered<_> =
             other_voters.map(|id| self.fetch_hashes(id, scope)).collect();
 
@@ -316,7 +317,9 @@ impl RaftReplicator {
         }
 
         let HashCheckResult { different, lacks_quorum, successors } = result;
-        // A transfer to a lagging member fails, and this node would be elected again and again.
+        // `successors` are the members with which a quorum agrees, and `self.successors()` the
+        // responsive voters by increasing lag. Prefer the least lag: a transfer to a lagging member
+        // fails, and this node would be elected again and again.
         let least_behind = self.successors().into_iter().find(|id| successors.contains(id));
         let successor = least_behind.or(successors.first().copied());
 

@@ -108,7 +108,8 @@ impl LeaderLog {
     /// Records the age of the last contact with a leader that has a quorum. Returns the change that
     /// has to be logged, if there is one.
     fn observe_contact(&mut self, age: Option<Duration>, now: Instant) -> Option<ContactChange> {
-        // A new leader has no quorum age yet.
+        // `None` means that no contact is known, as on a new leader. It counts as an outage that
+        // starts at this call, unless one has started already.
         let contact_at = now.checked_sub(age.unwrap_or_default()).unwrap_or(now);
 
         let is_reachable = age.is_some_and(|age| age <= CONTACT_AGE_MAX);
@@ -166,6 +167,7 @@ impl RaftReplicator {
                 && let Some(cause) = leader_log.describe_change((leader, term), transfers)
             {
                 tracing::info!(leader, term, "leader elected: node {leader} ({cause})");
+                // Count only unplanned elections. A startup or a transfer is no sign of trouble.
                 if matches!(cause, Cause::Reelection | Cause::LostContact(_)) {
                     self.elections.record(clock::timer_now());
                 }

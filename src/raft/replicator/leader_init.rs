@@ -41,6 +41,7 @@ impl RaftReplicator {
 
         loop {
             let (base, level) = self.machine.with(|machine| (machine.now(), machine.level()));
+            // Handshakes check the feature level, the version of the replicated rules.
             self.peers.local.levels.applied(level);
             // A new cluster first learns which feature level its members support. It could
             // otherwise report that it is ready, and still reject commands of a higher level.
@@ -55,7 +56,8 @@ impl RaftReplicator {
                     self.batcher.open(leader);
                     return;
                 }
-                // Leadership is already being transferred to another node.
+                // Leadership is already being transferred to another node. Publishing that makes
+                // the caller drop this future, and not initialize this leadership again.
                 Ok(Err(ProposeError::NotLeader(Some(successor)))) if successor != self.node_id => {
                     self.batcher.end();
                     self.transferring.send_replace(Some(leader));

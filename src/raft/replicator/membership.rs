@@ -240,6 +240,7 @@ impl RaftReplicator {
                 .await
                 .map_err(|_| ProposeError::NotApplied(STOPPING))?;
 
+            // The index is `None`, below any target, until a message of this call is acknowledged.
             while live_matched_index(&metrics.borrow_watched(), id, started_at) < Some(target_index)
             {
                 if metrics.changed().await.is_err() || !self.leadership.borrow().serving_here {

@@ -150,7 +150,8 @@ impl RaftReplicator {
             .map(|member| member.id)
             .collect();
 
-        // A node that its own configuration does not list takes part in no bootstrap.
+        // A node that its own configuration does not list takes part in no bootstrap, so its list
+        // cannot cause a second cluster.
         if unlisted.contains(&self.node_id) {
             return;
         }

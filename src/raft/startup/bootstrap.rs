@@ -148,6 +148,8 @@ async fn probe_initial_members(
     let mut all_empty_since: Option<Instant> = None;
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
+        // `rounds` only paces the logging. In a restore, an empty node that has replaced a listed
+        // member at its address counts as that member.
         let replies = probe_all(peers, rounds, params.is_restored).await;
         rounds = rounds.saturating_add(1);
 
@@ -167,7 +169,8 @@ async fn probe_initial_members(
             continue;
         }
 
-        // Give an existing cluster time to connect, unless the operator wants a new one anyway.
+        // Give an existing cluster time to connect, unless the operator wants a new one anyway. Its
+        // members dial once per leader lease, even if they have no leader.
         let now = clock::timer_now();
         let waited = now - *all_empty_since.get_or_insert(now);
         let may_bootstrap = is_forced || waited >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT;

@@ -133,6 +133,7 @@ async fn check_address_not_taken(
     }
     let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
 
+    // Without this flag, a node that runs there under a third id counts only if it has an identity.
     let is_restore = false;
     // Only a reply proves that another node runs there. If the address is this node's own, the
     // probe is rejected, because the id differs.

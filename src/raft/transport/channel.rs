@@ -199,8 +199,8 @@ impl PeerChannel {
         };
         let mut pending = match timeout(SEND_DEADLINE, sending).await {
             Ok(Ok(pending)) => pending,
-            // Too many requests to this peer are in flight, which is an overload and no link
-            // failure.
+            // Too many requests to this peer are in flight. That is an overload and no link
+            // failure, so it is reported as if the peer had responded with it.
             Ok(Err(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 return Err(ForwardError::Remote(ServiceError::Overloaded(error.to_string())));
             }
@@ -467,7 +467,9 @@ impl RemoteEnd {
         // The member responds at its address, which makes its process the incumbent: the one that
         // may act as that member. Record it before the reports, because the peer may be waiting to
         // accept this node in the same way. A welcome has no incarnation number, hence the zero.
+        // The counter decides when an address is silent, and its incumbent is forgotten.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
+        // `mark` names the peer's process. Only a current member's control channel records it.
         if let Some(state) = welcome.mark
             && self.sets_incumbent()
         {

@@ -160,6 +160,7 @@ async fn send_rpc(
     let request = Request::call(credential_id, RpcRequest::ProposeAll(commands));
     let response = tokio::select! {
         biased;
+        // No send time: a write that must be rejected when it is late is never batched.
         response = channel.call(&request, None) => response,
         // All clients have disconnected, so cancel the RPC.
         _ = join_all(senders.iter_mut().map(oneshot::Sender::closed)), if may_cancel => return,

@@ -387,11 +387,13 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
+        // The pacer delays and merges appends that no commit waits for, so it watches the log.
         let pacer = AppendPacer::new(self.log.clone());
         let pipeline = Pipeline {
             network: self,
             input: Some(input),
             inflight: VecDeque::new(),
+            // Only a minimum: the pipeline allows more time for a slow disk or link.
             rpc_timeout: option.hard_ttl(),
             progress_at: clock::timer_now(),
             pacer,

@@ -209,6 +209,7 @@ impl Peers {
         // Commands that never wait at the leader share one RPC, if the peer's release has the
         // feature level for that. A batch returns the commands that need an RPC of their own.
         let supports_level = |level| self.local.levels.of(to) >= Some(level);
+        // An older leader skips some checks in a batch, so a command that needs them goes alone.
         let may_batch = supports_level(RpcRequest::ProposeAll(Vec::new()).level())
             && is_checked_in_batch(&request, supports_level);
         let request = match request {

@@ -67,8 +67,9 @@ impl RaftPeer for LocalRaft {
                     let response = raft.append_entries(request.into()).await;
                     Ok(Response::Append(response.map_err(io::Error::other)?.into()))
                 }
-                // A vote may be part of a leadership transfer, for which the helper adds this
-                // node's own vote. A pre-vote is converted without it.
+                // A vote request of a leadership transfer overrides the lease of the old leader,
+                // which the helper looks up in this node's stored vote. A pre-vote overrides no
+                // lease, hence `None`.
                 Request::Vote(request) => vote(&raft, request).await,
                 Request::PreVote(request) => {
                     let response = raft.pre_vote(request.into_raft(None)).await;

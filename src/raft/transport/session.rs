@@ -69,7 +69,7 @@ impl From<io::Error> for ConnectionEnd {
 }
 
 /// Handles the requests of a peer until the connection ends. `peer` is `None` if the peer did not
-/// identify its process.
+/// identify its process, for example because it is not a member yet.
 pub(super) async fn run(
     local: Arc<LocalNode>,
     handlers: Arc<Handlers>,
@@ -200,7 +200,8 @@ impl PeerSession {
                 }
 
                 // The client of a forwarded write that was delayed on the link may have retried
-                // elsewhere. This copy could undo what has happened since.
+                // elsewhere. This copy could undo what has happened since. Only writes that act on
+                // a name carry a send time, so no other forwarded request is ever late.
                 (Purpose::Control | Purpose::Reverse, Request::Call(_) | Request::CallAs(..))
                     if is_late =>
                 {

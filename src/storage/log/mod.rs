@@ -262,6 +262,8 @@ impl LogStore {
 }
 
 /// Recovers a log directory. Returns the shared state, and the writer, which is not running yet.
+/// `observe` receives the duration of each fsync, `fatal` stops the process after a storage error,
+/// and `prepare` preallocates the next segment (the spare).
 fn recover_parts(
     files: Arc<dyn Files>,
     options: LogOptions,

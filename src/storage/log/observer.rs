@@ -39,7 +39,8 @@ impl LogObserver {
     pub fn committed_near(&self, index: u64) -> Vec<LogId> {
         let state = self.0.state();
 
-        // Of the purged entries, only the last one and each leader's first commit are known.
+        // Of the purged entries, only the last one and each leader's first commit are known. Their
+        // terms bound the term at `index`, which lets the caller detect a different history.
         if let Some(purged) = state.metadata.purged
             && purged.index >= index
         {

@@ -307,7 +307,7 @@ impl RecoveredLog {
         if self.is_sealed {
             debug_assert!(!is_tail_torn, "replay must reject a torn tail after a seal");
             self.sync_tail(is_tail_torn)?;
-            // The crash tore the spare's header. Fill the file with zeros again.
+            // The crash tore the spare's header. Keep the empty range 0..0, and zero the rest.
             let is_spare_torn = spare.end == SegmentEnd::Torn;
             if is_spare_torn {
                 rewrite(&*spare.file, 0, 0, is_spare_torn)?;

@@ -256,6 +256,7 @@ impl LogWriter {
 
         // A location lets the cache evict its entry, so it is published only after the write.
         let mut state = self.shared.state();
+        // The metadata reflects exactly the records added so far, all of which are synced.
         state.set_durable(self.metadata);
         for (index, ticket, location) in self.pending_locations.drain(..) {
             state.entry_index.set_location(index, ticket, location);
@@ -290,6 +291,7 @@ impl LogWriter {
         self.segments.push_back(Segment { sequence, file, size, index_max: None });
         self.shared.state().segments = sizes(&self.segments);
         self.offset = 0;
+        // The header is at offset 0, and no byte of the new segment is durable before it.
         header.write(sequence, 0, 0, &mut self.pending);
         self.flush()?;
         self.is_sealed = false;

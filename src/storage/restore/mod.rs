@@ -100,8 +100,8 @@ pub fn prepare(
         .map_err(input_error)?;
 
     let SourceState { mut machine, position, summary, closed_locks } = state;
-    // Raise the tokens, and give the leases their full TTL again. The limit of 2^53 keeps tokens
-    // exact in JSON parsers.
+    // Raise the tokens, and give the leases their full TTL again. New tokens start above `ceiling`,
+    // the higher of the floor and `source_token`. The limit of 2^53 keeps them exact in JSON.
     let Some(ceiling) = machine.restored(Token(floor.token)) else {
         return Err(input_error(format!(
             "too few fencing tokens are left above {}, because they must stay below 2^53; check \
@@ -336,6 +336,7 @@ impl Seed {
             last_log_id: Some(position),
             last_membership: StoredMembership::new(Some(position), membership),
         };
+        // `None` is the log's purge position. It only selects among existing snapshots.
         let snapshots = Snapshots::open(&dir.join("snapshots"), identity.cluster_id, None)?;
         let rows = self.machine.rows().count() as u64;
         let file = snapshots.begin(meta, rows)?.write_all(self.machine.rows())?;

@@ -133,6 +133,8 @@ impl MachineState {
         batch_rows_max: usize,
     ) -> Self {
         Self {
+            // Members hash their states at the first entry of each period of lease time. Starting
+            // in the current period keeps this node's hashes at the same entries as theirs.
             hash_period: machine.now().0 / HASH_PERIOD_US,
             machine,
             position,

@@ -126,6 +126,7 @@ impl Flusher {
         if error.kind() == io::ErrorKind::StorageFull {
             self.log_full_disk();
         } else if file.as_ref().is_some_and(|file| file.check().is_err()) {
+            // This marks all rows in memory as changed, and schedules an empty store for them.
             self.shared.lock().abandon_store_creation();
             return Duration::ZERO;
         } else {
@@ -221,7 +222,7 @@ impl Flusher {
             if store.row_sum() != file.row_sum() || store.row_count() != file.row_count() {
                 return Err(invalid("the rebuilt state store does not match its snapshot"));
             }
-            // In an idle cluster, no later checkpoint follows.
+            // Members compare this hash. In an idle cluster, no later checkpoint would record one.
             self.shared.record_hash(&store.position, store.row_sum());
         }
 
@@ -246,6 +247,7 @@ impl Flusher {
             self.store.is_some() || self.shared.lock().is_stopping(),
             "a batch must have a store to be written to"
         );
+        // Dropping the batch at shutdown is safe, because the next start replays the log.
         let Some(store) = &mut self.store else { return Duration::ZERO };
 
         let rows = rows.into_iter().map(|row| Ok(encoded(row)));
@@ -285,6 +287,7 @@ impl Flusher {
             "a state hash must be recorded at the position of its checkpoint"
         );
         self.shared.record_hash(&store.position, store.row_sum());
+        // The work for the next snapshot, as an estimate for a backup that waits.
         self.shared.set_rows_remaining(store.row_count());
         if !checkpoint.replies.is_empty() {
             self.respond_with_snapshot(checkpoint.replies);

@@ -145,6 +145,7 @@ impl SharedMachine {
         Arc::new(Self {
             state: Monitor::new(state),
             applied,
+            // `sink` wakes waiters and watchers, and `entry_sink` feeds the audit log.
             sink: OnceLock::new(),
             entry_sink: OnceLock::new(),
             fatal,
@@ -152,6 +153,7 @@ impl SharedMachine {
             was_rebuilt,
             is_store_hung: AtomicBool::new(false),
             flusher: Mutex::new(None),
+            // Recent hashes of all rows, and of a few counters, which members compare.
             hashes: Mutex::default(),
             summaries: Mutex::default(),
             rows_remaining: AtomicU64::new(0),

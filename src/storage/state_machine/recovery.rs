@@ -185,6 +185,7 @@ fn validate(
     log: &LogFacts<'_>,
 ) -> io::Result<Option<StoreRejection>> {
     let store_id = position.last_log_id;
+    // The log may be purged up to a snapshot, so only a store at or after it is sure to catch up.
     if store_id < snapshot_id {
         return Ok(Some(StoreRejection::Outdated("a newer snapshot exists")));
     }

@@ -91,9 +91,11 @@ impl KvBackend for WatchdogBackend {
                 job(&*kv);
             }
         };
+        // "view" is another name for the state store.
         std::thread::Builder::new().name("view".to_owned()).spawn(run)?;
 
         let detector = Arc::clone(&self.detector);
+        // If the open fails, dropping this handle waits for the thread to end, unless sled hangs.
         let kv = WatchdogKv { jobs: Some(jobs), ended, detector };
         self.detector.wait(&response)?;
         Ok(Box::new(kv))

@@ -164,7 +164,7 @@ impl Processes {
     ) -> Option<CancellationToken> {
         let mut table = lock(&self.0);
 
-        // This node does not dial itself, but it is the incumbent at its own address.
+        // This node (`own`) does not dial itself, but it is the incumbent at its own address.
         let mut incumbents = table.incumbents.clone();
         incumbents.extend([own]);
         if !rule::may_act(peer, incarnation, known_incarnations, &incumbents) {

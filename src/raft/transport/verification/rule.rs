@@ -39,6 +39,8 @@ pub(super) fn check_report(
 
     // Check the history first. If it differs, the rest of the report proves nothing.
     if let Some(peer_entry) = report.durable.entry {
+        // This log may have purged that index, or not reached it. The nearest known ids and the
+        // last committed one must still fit: terms never decrease along one log.
         let nearby_entries = disk.committed_near(peer_entry.index);
         for own_entry in nearby_entries.into_iter().chain(durable.committed) {
             if !fit_one_log(own_entry, peer_entry) {
