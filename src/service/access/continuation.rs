@@ -342,6 +342,7 @@ impl Continuation<'_> {
         // pipeline, every number is higher.
         let overrides = match bypass.as_deref() {
             Some(FreezeBypass::All(_)) => true,
+            // `Under` bypasses one freeze by its lease id, which only its owner has.
             Some(FreezeBypass::Under(_)) | None => false,
         };
         let supersedes = claims
@@ -417,7 +418,8 @@ impl Continuation<'_> {
             return false;
         }
 
-        // Only a persistent request restates a lease, which must then be persistent too.
+        // Only a persistent request restates a lease, that is, updates its settings. The lease must
+        // then be persistent too.
         if !matches!(kind, LeaseKind::Persistent { .. }) {
             return true;
         }
@@ -425,8 +427,8 @@ impl Continuation<'_> {
             return false;
         }
 
-        // The lease keeps its end, so the request must ask for neither a longer maximum hold time
-        // nor an earlier end.
+        // The caller removes `max_hold` from the join, so the lease keeps its end. The request must
+        // therefore ask for neither a longer maximum hold time nor an earlier end.
         let Some(max_hold) = options.max_hold else { return true };
         let is_no_longer = limits.max_hold_ms.is_some_and(|current_ms| max_hold.ms() <= current_ms);
         let ends_no_earlier =

@@ -124,6 +124,8 @@ impl Credentials {
 
         // Report the credential that the JWT was most likely meant for. `min_by_key` returns the
         // first of equal elements, so the order of `aud` breaks ties.
+        // Likeliest is an issuer that the JWT names, then one that has signed it, then one whose
+        // keys can be fetched, because a fetch may still bring the missing key.
         let likeliest_failure = failures.into_iter().min_by_key(|(error, issuer)| {
             let can_fetch_key = issuer.discovery.is_some();
             Reverse((unverified.names_issuer(issuer), error.has_valid_signature(), can_fetch_key))

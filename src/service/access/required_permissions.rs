@@ -137,6 +137,7 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
         Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
             require(credential, HOLD, Scope::Any)
         }
+        // This finds the freeze that an operator wants to edit, and its response is not redacted.
         Query::FreezesOf(covers) => require(credential, FORCE, scope_of(&covers.of_freeze())),
     }
 }
@@ -189,6 +190,8 @@ pub(crate) fn permitted_prefixes(
 }
 
 /// Removes from a response the locks that the caller may not see.
+/// Most responses need nothing removed, because their request was authorized for the locks that it
+/// names, or presented a secret id.
 pub(crate) fn redact(credential: &Credential, response: &mut RpcResponse) {
     match &mut response.body {
         // A search by fencing token names no lock, so it could not be authorized in advance.

@@ -63,6 +63,9 @@ impl LeaderService {
     ///
     /// The waiter is registered before the proposal, because the event that wakes it can arrive
     /// before the proposal's outcome.
+    /// It has two ids, which differ only for a retry: that of the awaited lease, and the one in
+    /// this request. Dropping a waiter detaches its lease, which starts the grace period of a
+    /// disconnected client. `settle` unregisters it without that.
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
         // The clients of a named holder share one persistent lease, which may wait for longer than
@@ -174,8 +177,9 @@ impl LeaderService {
             slots.push(slot);
         }
 
-        // The batch's transactions queue behind read-modify-write transactions on the same locks,
-        // so that those are not starved by conflicts.
+        // A latch is the leader's in-memory mutex for one lock. The batch's transactions queue
+        // behind read-modify-write transactions on the same locks, so that conflicts do not starve
+        // those.
         let _latch_guard = self.wait_for_latches(commands).await;
         let mut proposed = self.propose_in_order(admitted).await.into_iter();
 

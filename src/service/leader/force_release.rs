@@ -28,7 +28,8 @@ impl LeaderService {
         credential_id: Option<&str>,
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
-        // A force release creates nothing, so it has no payer.
+        // A force release creates nothing, so it has no payer (`None`). Admission then leaves the
+        // command unchanged, and only a rejection matters.
         if let Admission::Rejected(rejection) =
             self.admit(credential_id, None, command, Grouping::Single)?
         {

@@ -186,6 +186,7 @@ impl LeaderService {
 
         // The scheduler handles later windows. The current one is frozen before the response.
         self.changed_schedules.add(&plan.id);
+        // If its freeze is rejected, `activate` restores `former`, or deletes the new record.
         self.activate(&plan, former).await?;
         Ok(ScheduleResponse::Created)
     }
@@ -198,7 +199,8 @@ impl LeaderService {
         credential_id: Option<&str>,
         plan: &ScheduledFreeze,
     ) -> Result<Option<ScheduleError>, ServiceError> {
-        // The last places are reserved for callers with the `force` permission.
+        // The last places are reserved for callers with the `force` permission on the frozen locks.
+        // `of_freeze` is the special lock name under which their freeze is stored.
         let frozen = plan.covers.of_freeze();
         let has_force = self
             .access

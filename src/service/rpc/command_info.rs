@@ -180,6 +180,8 @@ impl<'a> CommandInfo<'a> {
     }
 
     /// Classifies an acquire, which may be for several locks.
+    /// With `DisconnectPolicy::Stop`, it is not sent once its client has disconnected. A copy that
+    /// is already on its way may still be applied, because it harms no other holder.
     fn acquire(acquire: &'a Acquire) -> Self {
         // All leases of an acquire are granted together, so the first stands for all when the
         // request waits or is resumed.
@@ -208,6 +210,9 @@ impl<'a> CommandInfo<'a> {
 
     /// Adds what follows from the optional parts of an acquire: the action in the audit log, the
     /// reasons that require the `force` permission, the size in bytes, and whether it waits.
+    /// With `StopInFlight`, the leader rejects a copy that was delayed between the nodes.
+    /// `affected_holder` is set if a new TTL can end all locks of that holder, so that the caller
+    /// needs a permission on each of them.
     fn with_extras(mut self, extras: &'a AcquireExtras, is_freeze: bool) -> Self {
         if is_freeze {
             self.action = "freeze";

@@ -120,7 +120,8 @@ impl<'a> RequestInfo<'a> {
                 Self::new("read", AnyLock(route_actions::LIST), Effect::ReadsLeader)
                     .since(LEVEL_OF_ALARMS)
             }
-            // Every backup starts with this request, and exposes the whole state.
+            // This returns only the leader's log position. But every backup starts with it and
+            // exposes the whole state, so the backup is authorized and audited here.
             RpcRequest::Position => {
                 Self::new("backup", AnyLock(route_actions::BACK_UP), Effect::ReadsLeader).audited()
             }

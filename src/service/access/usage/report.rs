@@ -140,6 +140,7 @@ impl KnownIdentity<'_> {
         limits: &BTreeMap<Resource, LimitUsage>,
     ) {
         for (resource, usage) in usage_by_resource {
+            // Each credential has its own quotas, and the identity can use the most generous one.
             usage.quota = self.highest_quota(*resource);
 
             // These get no available amount. Build numbers are evicted instead of rejected at their

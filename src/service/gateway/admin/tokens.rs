@@ -243,7 +243,7 @@ fn create_request(
     }
 
     // Older releases decode this message, so it cannot have fields for the quotas that feature
-    // level 7 has added.
+    // level 7 has added. Nothing is lost, because the HTTP API does not accept those here.
     let Quotas { requests_per_second, waiting, streams, locks, sessions, .. } = quotas;
     CredentialRequest::Create {
         id,

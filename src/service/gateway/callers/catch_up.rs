@@ -108,6 +108,8 @@ impl Service {
     ///
     /// No client has authenticated yet, so the node sends the request under the one credential id
     /// that the leader accepts on the word of a member.
+    /// That is the id of the emergency (break-glass) token, which has no record: each node verifies
+    /// it against its own configuration.
     async fn leader_position(&self) -> Option<u64> {
         let leadership = self.leadership();
         let response = if leadership.serving_here {

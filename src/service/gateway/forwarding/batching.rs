@@ -93,7 +93,8 @@ impl Service {
             let deadline = Instant::now() + context.deadline();
             match self.try_batch(context, batch, &request).await {
                 Some(Ok(response)) => return Ok(response),
-                // The command is retried within what remains of its deadline.
+                // An error may be due to another command, since a batch is denied as a whole. Only
+                // idempotent commands are batched, so a retry within the remaining time is safe.
                 Some(Err(error)) => {
                     let remaining = deadline.saturating_duration_since(Instant::now());
                     if remaining.is_zero() {
@@ -149,7 +150,8 @@ impl Service {
         let batched = if may_wait { self.without_needless_wait(command)? } else { command.clone() };
         let result = batch.propose(context, batched).await?;
 
-        // If another request got the lock first, the acquire has to wait after all.
+        // If another request got the lock first, the acquire has to wait after all. An error is
+        // returned instead, because the caller must know if the batch may have been applied.
         if may_wait && result.as_ref().is_ok_and(|response| !is_grant(response)) {
             return None;
         }

@@ -97,6 +97,8 @@ impl<'a> Cancellable<'a> {
 }
 
 /// Returns the commands of a request that may have acquired a lock.
+/// The response to a single command is not examined, because the caller has already ruled out one
+/// that certainly granted nothing.
 pub(crate) fn acquiring_commands<'a>(
     request: &'a RpcRequest,
     response: Option<&Result<RpcResponse, ServiceError>>,

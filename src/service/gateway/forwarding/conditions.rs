@@ -108,12 +108,14 @@ impl Service {
     /// sends the force release unchanged.
     ///
     /// The caller may lack the permission to inspect the lock, so this reads the local state.
+    /// `Added` is the request to send instead, and `NoEffect` the response if nobody holds the
+    /// lock.
     async fn read_tokens_of(&self, name: &LockName, force_release: &Command) -> Option<Condition> {
         if !self.catch_up().await {
             return None;
         }
 
-        // One holder more than the limit is enough to show that the limit is exceeded.
+        // One holder more than the limit shows that it is exceeded. No waiters (0) are needed.
         let lock = self.replicator.with_machine(|machine| machine.lock(name, TOKENS_MAX + 1, 0));
         let Some(first_holder) = lock.holders.first() else {
             let outcome = Outcome::ForceReleased(Vec::new());
@@ -207,6 +209,7 @@ fn merge_force_releases(received: RpcResponse) -> Result<Option<RpcResponse>, Se
     for result in results {
         match result {
             Ok(Outcome::ForceReleased(leases)) => ended.extend(leases),
+            // Any other outcome is a rejection, which becomes the response to the whole request.
             Ok(other) => return Ok(Some(response(now, other))),
             Err(error) if is_none_applied => return Err(error),
             // Some command may have been applied, so no error may claim that none was.

@@ -158,6 +158,7 @@ impl PendingRequest<'_> {
     /// is resumed: the next attempt attaches to its lease id, to find out whether it was applied.
     /// Returns `None` if a different leader in a later term does not have that lease. The acquire
     /// was then never applied, and must be sent again.
+    /// `sent_to` is the node that has responded, or `None` for this node.
     fn on_response(
         &mut self,
         response: RpcResponse,
@@ -204,8 +205,8 @@ impl PendingRequest<'_> {
             {
                 return Err(ServiceError::unknown(EARLIER_ATTEMPT_IN_FLIGHT));
             }
-            // The change that makes the leader busy can be the earlier attempt, which the leader
-            // then completes.
+            // The earlier attempt may be the cause of the rejection, for example as the running
+            // change that makes the leader busy.
             (_, ResponseBody::Members(MembershipResponse::Rejected(_))) => {
                 return Err(ServiceError::unknown(
                     "the response to a membership change was lost, and its retry was rejected",
@@ -366,7 +367,8 @@ impl Service {
         let has_lock_name = span_attributes::of_call(&request, traces::record);
         let may_wait = RequestInfo::of(&request).wait().is_some();
         // After one call of a series has timed out, the client no longer waits for the others.
-        // A release by id or by value is still worth sending.
+        // A series is several calls whose responses the client awaits together. Only a write that
+        // continues after a disconnect, such as a release by id or by value, is still sent.
         let is_too_late = context.is_overdue()
             && (matches!(request, RpcRequest::Read(_))
                 || request.disconnect_policy() != DisconnectPolicy::Continue);
@@ -452,6 +454,9 @@ impl Service {
 
     /// Step 3, retry: sends the request to the current leader, local or remote, until it gets a
     /// final result.
+    /// `may_send` is false if a disconnect of the client has cancelled the request. A write by
+    /// name, such as a Redis `DEL`, gets a condition when it is forwarded, so that a delayed copy
+    /// cannot hit the next holder. A local write crosses no link, and needs none.
     async fn retry_at_leader(
         &self,
         pending: &mut PendingRequest<'_>,
@@ -649,6 +654,8 @@ impl Service {
                 Condition::NoEffect(response) => return Ok(response),
                 Condition::Unavailable => return self.forward(leader, pending, leadership).await,
             };
+            // Such a write is never retried after a lost response, so the attempt is not abandoned
+            // when a new leader appears.
             let response = self.send_to(leader, pending, request).await?;
             // `None` is a conflict: the lock has changed since the read, and nothing was applied.
             match conditions::to_client_response(write, response)? {

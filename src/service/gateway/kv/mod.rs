@@ -239,10 +239,13 @@ impl Service {
             return Ok(Err(Rejection::TransactInvalid));
         }
 
-        // The first run uses the local state, which saves a round trip unless it is stale.
+        // The first run uses the local state, which saves a round trip unless it is stale. That is
+        // safe, because a result counts only after a commit has checked the keys, or a linearizable
+        // (`Current`) read.
         let query = typed::keys(names.iter().cloned().collect());
         let (response, _age) = self.read_stale(&context.caller, query).await?;
         let mut keys = Arc::new(as_snapshot(names.clone(), response, ReadFreshness::Any));
+        // `progress.failed` turns an error into "unknown" once a part of a renewal is committed.
         let mut progress = Progress::default();
         loop {
             let is_current = keys.age == ReadFreshness::Current;
@@ -326,6 +329,7 @@ impl Service {
             // The leader returns the current state, and keeps the keys latched for the retry.
             LatchedTxnResult::Conflict { id, views } => {
                 progress.latch_id = Some(id);
+                // The views follow the order of the operations, which start with the keys read.
                 let views = keys.views.keys().cloned().zip(views).collect();
                 Some(KeySnapshot { views, now: response.now, age: ReadFreshness::Leader })
             }
@@ -574,6 +578,7 @@ fn as_command(keys: &KeySnapshot, mut writes: WriteSet) -> Command {
             KeyView::Held { token, version, .. } => {
                 Precondition::Seen { token: *token, version: *version }
             }
+            // Unavailable without a payload: held by a native client, waited for, closed or frozen.
             KeyView::Other(_) => Precondition::Other,
         };
         let mutation = writes.by_name.remove(name).unwrap_or(Mutation::Nothing);

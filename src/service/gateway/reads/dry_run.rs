@@ -49,6 +49,8 @@ impl Service {
         let is_permitted = permission_errors.is_empty();
 
         // The obstacles come from the local state, so wait until it agrees with the leader's.
+        // This read needs only `inspect` or `acquire`, so it can succeed despite
+        // `permission_errors`.
         let view = match self.synchronized_view(context, lock).await {
             Ok(view) => view,
             // A caller that may neither acquire nor inspect the lock learns nothing about it.

@@ -291,6 +291,8 @@ impl Service {
 
     /// Returns the grants that are held or have ended since the cursor `after` of an earlier
     /// response, and the maximum age of the local state, if known.
+    /// The searches count towards the caller's CPU quota. They name no connection (`None`), so
+    /// anonymous callers share one queue in the work pool.
     pub async fn recent_grants(
         &self,
         caller: &Caller,

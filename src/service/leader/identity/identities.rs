@@ -69,6 +69,7 @@ impl LeaderService {
     }
 
     /// Lists the writes for a request, and checks the state that would result from them.
+    /// `latest` also includes the credentials of a snapshot that was just installed.
     async fn plan_identity_changes(
         &self,
         request: &IdentitiesRequest,

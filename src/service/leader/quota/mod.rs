@@ -136,7 +136,9 @@ impl LeaderService {
             return Ok((command.clone(), Receipt::default()));
         }
 
-        // The holder of a Terraform lock has higher quotas while it writes its state.
+        // The holder of a Terraform lock has higher quotas on locks and payload bytes while it
+        // writes its state, because a rejected write would lose the record of changed
+        // infrastructure.
         let quota_factor = self.quota_factor(payer.account.id, command);
         let leases_max = payer.account.leases_max.map(|quota| quota.saturating_mul(quota_factor));
 
@@ -210,6 +212,7 @@ impl LeaderService {
         // Payload bytes and freezes stay reserved until the command is applied. Otherwise
         // concurrent commands could exceed a quota together. A value that is written in chunks has
         // a rule of its own.
+        // Its old and new chunks exist together during the upload, so it may use twice the quota.
         let bytes = Increase {
             resource: Resource::PayloadBytes,
             amount: demand.payload_bytes,

@@ -167,6 +167,7 @@ fn for_each_match(
 
     // All other interests are in the watched events of locks and freezes.
     let Some(name) = watched_lock(event) else { return };
+    // The key of a freeze is the name or prefix that it covers.
     let key = key_of(name);
     let watchers = &indexes[InterestKind::LocksUnder as usize];
     for_each_prefix(watchers, key, &mut visit);
