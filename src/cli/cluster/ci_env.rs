@@ -317,6 +317,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
 
     /// Fails with the reason if a higher number of this kind of run need not mean newer code.
     fn check_ordered(&self, system: &CiSystem) -> Result<(), String> {
+        // The trigger is the event that started the run. Only the listed ones are numbered in
+        // commit order.
         let trigger = self.ordered_trigger(system.trigger, system.ordered_triggers)?;
         // Buildkite has one trigger for all webhooks, so the GitHub event behind it is checked too.
         if let Some(variable) = system.webhook_event {

@@ -433,6 +433,7 @@ async fn with_first_steps(globals: &GlobalArgs, error: CliError) -> CliError {
 
 /// Probes some endpoints, and describes the TLS misconfiguration that prevents communication with
 /// every running node. Returns `None` if any running node may be able to receive requests.
+/// `addresses` must not be empty.
 async fn find_tls_mismatch(globals: &GlobalArgs, mut addresses: Vec<String>) -> Option<String> {
     // Most slow commands are just waiting for a lock, and one probe is enough to confirm that.
     let first = addresses.drain(..1).collect();

@@ -156,6 +156,7 @@ impl GlobalArgs {
         // A node without a certificate serves plaintext.
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
+            // `with_tls_to` trusts only this certificate, at any address.
             let identity = Identity::default().with_tls_to(&read(&certificate)?);
             self.identity = identity.map_err(|error| CliError::usage(error.0))?;
             self.tls_mode = TlsMode::Pinned(certificate);

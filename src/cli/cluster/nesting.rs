@@ -181,7 +181,8 @@ async fn may_join(client: &Client, request: &LockRequest, lock: &str) -> bool {
 /// a request with an inherited name tells the server which leases enclose it.
 pub(crate) async fn needs_inherited_name(client: &Client, request: &LockRequest) -> bool {
     let Some(holder_name) = &request.holder else { return false };
-    // `--held` has to report the loss, and a pool request never joins an enclosing run.
+    // `--held` has to report the loss, and a pool request never joins an enclosing run. Of the
+    // lease kinds, only `CommandScoped` is that of a command with an explicit name.
     let is_explicit = request.lease_kind == HolderLeaseKind::CommandScoped;
     if !is_explicit || request.must_be_held || request.options.any.is_some() {
         return false;

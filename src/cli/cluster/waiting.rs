@@ -320,7 +320,9 @@ fn is_unavailable(failure: &AcquireError) -> bool {
 ///
 /// A slow request is hedged across nodes. One copy can be rejected because the lock is held, and
 /// another copy can be granted a moment later, after the holder has released it. The retry has the
-/// full timeout of the client, because a rate limit can delay it.
+/// full timeout of the client, because a rate limit can delay it. If it is rejected too, the
+/// original `rejection` is returned, because the retry may have a wait that the user did not ask
+/// for.
 async fn confirm_rejection(
     client: &Client,
     request: &LockRequest,

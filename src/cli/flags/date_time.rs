@@ -199,6 +199,7 @@ fn parse_zone(text: &str) -> Result<TimeZone, String> {
 /// its time zone. A zone at the end of the text takes precedence over `default_zone`.
 pub(crate) fn weekly(input: &str, default_zone: Option<&str>) -> Result<(String, String), String> {
     // The zone is an annotation, or the last word. An offset or an abbreviation does not count.
+    // `parse_zone` rules out an abbreviation, and `named_zone` an offset.
     let (mut schedule, mut written_zone) = split_annotation(input.trim());
     if let Some((before, last_word)) = schedule.rsplit_once(' ')
         && parse_zone(last_word).is_ok()

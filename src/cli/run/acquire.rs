@@ -99,7 +99,8 @@ impl RunArgs {
 
         // An older cluster rejects the newer request fields. The closure then runs again, and sends
         // an older form. With `--once-per`, the request is for a tick: one scheduled run, which
-        // only one host may start.
+        // only one host may start. `sender` is the client for that attempt, and `Legacy` the form
+        // for a cluster below feature level 7.
         let mut sent_options = request.options.clone();
         let mut is_legacy = false;
         let result =
@@ -244,8 +245,8 @@ impl RunArgs {
         if is_kept(problem) {
             return error;
         }
-        // The holder of a further lock does another job. Below feature level 8, the tick of a
-        // further lock can be that of another job too.
+        // Only the first lock names the job. Different jobs may share the others, so their holder
+        // or tick proves nothing. A legacy request has no tick, and counts any of its locks.
         if problem.lock.as_ref() != self.names.first() && !is_legacy {
             return error;
         }
@@ -311,6 +312,7 @@ impl RunArgs {
         // hold time would then keep the lock unavailable although neither ran. With `--min-hold`,
         // the name is therefore safe only for a lock that the holder already has.
         if self.options.min_hold.is_some() {
+            // This command has no lease yet, so there is none to omit (`&[]`).
             let others = OtherLeases::read(&holder, &[]).await?;
             if !self.names.iter().any(|lock| others.cover(lock)) {
                 return Ok(None);
@@ -353,7 +355,9 @@ impl RunArgs {
     }
 
     /// Sends the request through `sender`, and resends it if it drops out of the queue before
-    /// `--wait` has elapsed, or if the locks are already lost when their grant arrives.
+    /// `--wait` has elapsed, or if the locks are already lost when their grant arrives. `sender`
+    /// may be a variant of `context.client` that fails at once on an old cluster, so that the
+    /// caller can fall back.
     async fn wait_for_locks(
         &self,
         sender: &Client,
@@ -388,7 +392,8 @@ impl RunArgs {
                     // The margin must fit into the leases, which can be shorter than `--ttl`.
                     let stop_before = Some(self.fit_stop_before(stop_before, &leases));
 
-                    // Unlike `keep`, this releases nothing after a failure.
+                    // Starts the guard that renews the leases, unless they are already lost. After
+                    // a failure it releases nothing, which is decided below.
                     match client.keep_for_job(leases.clone(), trust, stop_before).await {
                         Ok(lock) => return Ok(lock),
                         Err(error) => (leases, error),

@@ -63,7 +63,9 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Returns the failure of a command, or `None` if it has succeeded.
+    /// Returns the failure of a command, or `None` if it has succeeded. `Stopped` means that part
+    /// of the work may still be running, so the lock-delay applies. `Failed` means that the work
+    /// ended by itself.
     pub(super) fn of_command(exit: CommandExit, on_failure: &OnFailureArgs) -> Option<Self> {
         // A command that gave way or was canceled has not failed, so it never keeps the lock. The
         // exception is a canceled command that has also exceeded `--at-most`. The exit code does
@@ -130,6 +132,8 @@ impl Failure {
         };
         let error = match result {
             Ok(response) => {
+                // The cluster has applied any lock-delay that the command has from its named
+                // holder's grant. The response omits it, so it is looked up only to tell the user.
                 let may_inherit_delay = is_stopped && holder_name.is_some() && !self.keeps_lock;
                 if may_inherit_delay && lock_delay.is_none() {
                     let _ = timeout_at(deadline, self.log_inherited_delays(client, &lock)).await;
@@ -146,7 +150,8 @@ impl Failure {
         }
 
         // A command that joins the lock of a named holder inherits its lock-delay, and no response
-        // shows whether there is one.
+        // shows whether there is one. An old cluster has rejected the report but is reachable, so
+        // it can be asked whether the command has joined. After any other error, assume so.
         let may_inherit_delay = match holder_name {
             Some(name) if is_stopped && error.may_be_unsupported() => {
                 level_7::may_have_joined(client, name, lock.leases()).await

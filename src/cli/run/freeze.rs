@@ -70,6 +70,7 @@ impl RunFreezeArgs {
         // The guard needs a lease with its local deadline, which only a renewal returns.
         let frozen = client.freeze(freeze_request(scope, args, caller)).await?;
         let (lease, trust) = client.renew(&frozen.lease_id).await?;
+        // `keep` starts the guard. With `None`, it reports a loss with the default notice.
         let freeze = client.keep(vec![lease], trust, None).await?;
         if !self.drain {
             return Ok(Some(freeze));

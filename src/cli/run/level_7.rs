@@ -59,6 +59,7 @@ pub(super) async fn keep(
     let mut first_loss = None;
     for lease in lock.leases() {
         if let Some(holder_name) = holder_name {
+            // The named holder's other leases on this lock would prevent the hand-over.
             leave_holder(client, &lock, lease, holder_name, retrier).await;
         }
 
@@ -181,6 +182,8 @@ async fn hand_over(
     retrier: &mut Retrier<'_>,
 ) -> Result<Lease, ClientError> {
     let holder = client.holder(format!("failed-{}", lease.token));
+    // `Ok(None)`: the cluster does not know a holder without leases. The retrier repeats a request
+    // after temporary errors, while `lock` is renewed.
     let is_unused = matches!(retrier.retry(lock, async || holder.inspect().await).await, Ok(None));
     if is_unused {
         let request = hand_over_request(lease, reason);
@@ -215,6 +218,7 @@ fn hand_over_request(lease: &Lease, failure: &str) -> HandOverRequest {
         None => failure.to_owned(),
     };
     metadata.insert("reason".to_owned(), reason);
+    // Metadata beyond the size limit would fail the hand-over, so large entries are dropped.
     make_room_for_marker(&mut metadata);
     // This key tells other clients that no command runs under the lock, and that waiting will not
     // help.

@@ -354,6 +354,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
         signals: &mut setup.signals,
         terminal: setup.terminal.as_ref(),
         probe,
+        // Only a sidecar withdraws its request, so nothing cancels this token.
         withdrawn: &CancellationToken::new(),
     };
     let acquire = diagnosis::with_diagnosis(globals, Box::pin(args.acquire(caller, &mut context)));

@@ -18,7 +18,8 @@ impl RunArgs {
     /// commands, so that scripts can distinguish them from typical exit codes of the child command.
     pub(super) async fn exit_without_lock(&self, client: &Client, error: CliError) -> CliError {
         // `--if-held skip` reports success, but only if another client is doing the job or has just
-        // done it.
+        // done it. The rejection describes one lock, but others that are frozen or kept after a
+        // failure may keep every client from doing the job.
         if self.if_held == IfHeld::Skip
             && !self.is_frozen_or_kept(&error.extensions)
             && let Some(problem) = error.problem.as_deref()
@@ -124,6 +125,7 @@ async fn is_job_done_elsewhere(
     }
 
     // A lock-delay follows a holder that was lost. A minimum hold time is reported with the same
-    // cause, but follows a holder that has finished.
+    // cause, but follows a holder that has finished. A `wait-timeout` and old nodes do not set
+    // `in_shortest_hold`, so the lock is then inspected.
     extensions.in_shortest_hold || skip::is_in_minimum_hold(client, problem).await
 }

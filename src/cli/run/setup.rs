@@ -53,6 +53,7 @@ impl RunSetup {
         let watchdog = WatchdogProcess::start().map_err(|error| {
             CliError::node(format!("cannot start the watchdog process: {error}"))
         })?;
+        // The tree is rooted at this process. The watchdog leads the command's process group.
         let tree = ProcessTree::below(getpid(), watchdog.pid).excluding(&earlier_processes);
         Ok(Self { signals, terminal: Terminal::open(), children, tree, watchdog })
     }

@@ -52,6 +52,7 @@ pub(super) async fn campaign(
         // Stay out of the queue while the application could not do the work.
         probe.leave();
         tokio::select! {
+            // `None`: without a terminal to watch, SIGHUP means a reload and is ignored.
             signal = interruption(&mut signals, None) => {
                 return CliError::status(0).by_signal(signal);
             }

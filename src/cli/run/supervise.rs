@@ -130,12 +130,14 @@ impl<'a> Supervisor<'a> {
 
         let command_pid = start_command(&mut setup, args.command.clone(), variables).await?;
         Ok(Self {
+            // The watchdog is the root of the tree, and also leads the command's process group.
             tree: ProcessTree::below(setup.watchdog.pid, setup.watchdog.pid),
             args,
             setup,
             stop_before,
             resumptions,
             command_pid,
+            // `None`: there is no start time from a process scan to check the id against.
             command_handle: platform().open_process(command_pid, None),
             has_watchdog: true,
             permission_warning: PermissionWarning::default(),
@@ -469,9 +471,11 @@ impl<'a> Supervisor<'a> {
     /// if this process were killed too.
     async fn on_watchdog_exit(&mut self, lock: &LockGuard) {
         self.has_watchdog = false;
+        // If the watchdog was stopping the processes, this process has to take that over.
         self.is_stopped_by_watchdog = false;
 
-        // The watchdog's descendants are now orphans, which only the tree of this process contains.
+        // `self.tree` is rooted at the watchdog, whose descendants are orphans. Continue with
+        // `setup.tree`, which is rooted at this process, and tell it the members known so far.
         self.setup.tree.track(self.tree.tracked());
         std::mem::swap(&mut self.tree, &mut self.setup.tree);
 

@@ -178,7 +178,8 @@ async fn cancel_acquire(
 }
 
 /// Sends a cancelled acquire again to learn its lease ids. A retry with the same request id returns
-/// the leases of the original request.
+/// the leases of the original request. `queued_leases` has the ids that its `queued` events have
+/// already reported, by lock name.
 async fn find_lease_ids(
     client: &Client,
     mut request: WithTerms<AcquireManyRequest>,

@@ -361,7 +361,8 @@ impl Client {
                     self.nodes.return_to_pool(node, connection);
                     return Ok(response);
                 }
-                // The node may have queued the request before it failed.
+                // The node may have queued the request before it failed. `Insecure` arises only
+                // while connecting, so it cannot occur here.
                 Err(AttemptError::Ambiguous(reason) | AttemptError::Insecure(reason)) => {
                     attempt_log.is_ambiguous = true;
                     attempt_log.add(node, reason);

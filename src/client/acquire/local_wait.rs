@@ -117,6 +117,7 @@ impl Client {
     ) -> Result<LocalOutcome, ClientError> {
         let mut request =
             ApiRequest::new(Method::POST, path, with_wait(body, 0)?, RetryPolicy::Hedged);
+        // A poll does not wait for the lock, but retries a rate rejection until the wait ends.
         request.wait_ends_at = end_of_wait(deadline.saturating_duration_since(Instant::now()));
 
         // Set once a poll, or a hedged copy of it, has no response and may still acquire the lock.

@@ -63,6 +63,7 @@ impl Client {
     }
 
     /// Sends an acquire, and cleans up in the background if the caller does not get its outcome.
+    /// `route` selects the single-lock or multi-lock endpoint, which the cleanup must use too.
     async fn acquire_by(
         &self,
         route: Route,

@@ -47,6 +47,8 @@ impl Client {
         mut request: AcquireRequest,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), ClientError> {
+        // This generates a request id if there is none. With the application's own id, there is no
+        // cleanup, because the application may retry with it.
         let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(GRACE_MS);
 
@@ -97,6 +99,8 @@ impl Client {
             self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
         }
 
+        // The local deadline includes the time in the queue only for a new id. A retry may have
+        // been queued before `sent_at`.
         let lease_deadline = id_source.lease_deadline(sent_at, &lease);
         Ok((lease, lease_deadline))
     }

@@ -199,6 +199,7 @@ impl Watch<'_> {
             // Resume at another node. Without a revision to resume from, the new stream starts at
             // the present, and misses what happens until then.
             self.client.nodes.demote(stream.node);
+            // Heartbeats may have advanced the stream's revision beyond that of the last event.
             self.last_revision = self.revision();
             if self.last_revision.is_none() && self.from_revision.is_none() {
                 self.has_gap = true;

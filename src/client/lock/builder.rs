@@ -322,6 +322,7 @@ impl LockBuilder {
                     .map(|()| None);
             }
         };
+        // A dropped `pending` cleans up only if it knows that the request may have taken effect.
         pending.record_grant();
 
         // Until the grant has a guard or is released, dropping this future must release the locks.

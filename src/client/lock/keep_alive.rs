@@ -326,8 +326,9 @@ impl KeepAlive {
             };
             let now = since_boot();
 
-            // An uncapped deadline advances by about the time between two renewals. Discount the
-            // latency, so that a slow response is not mistaken for a capped deadline.
+            // A maximum hold time caps the deadline. Without a cap, it advances by about the time
+            // between two renewals. Discount the latency, so that a slow response is not mistaken
+            // for a cap.
             let latency = now.saturating_sub(sent_at);
             let elapsed = sent_at.saturating_sub(extended_at).saturating_sub(2 * latency);
             let is_at_max_hold = is_capped(extended_deadline, lease_deadline, elapsed);

@@ -76,7 +76,8 @@ impl Client {
         wait_until: Duration,
     ) -> Result<(), ClientError> {
         // Only a late grant, whose lock was already lost when it arrived, is worth another attempt.
-        // For any other error, zero puts the time for retries in the past.
+        // For any other error, zero puts the time for retries in the past. The request timeout
+        // (`options.deadline`) is added, so that an acquire without a wait is retried too.
         let retry_until = if error.is_late_grant() {
             wait_until.saturating_add(self.options.deadline)
         } else {

@@ -173,6 +173,7 @@ impl HolderClient {
                         Ok(trust) => return Ok((granted, trust)),
                         // Other jobs of the holder may rely on the leases, so none is released.
                         Err(error) if may_queue_again => {
+                            // With an empty list, `discard_grant` only fails if no retry is due.
                             self.client.discard_grant(&[], error, deadline).await?;
                             had_late_grant = true;
                         }
@@ -198,7 +199,8 @@ impl HolderClient {
                 Err(_resend_is_due) => {}
             }
 
-            // With the old id, the cluster would only repeat the result of the old request.
+            // With the old id, the cluster would only repeat the result of the old request. The new
+            // id is not the caller's, so the exception for that id no longer applies.
             remaining_ms = ms(deadline.saturating_sub(since_boot()));
             request.request.request_id = Some(request_id());
             may_queue_again = true;

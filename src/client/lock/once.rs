@@ -76,6 +76,8 @@ impl Client {
 
         match result {
             Ok((granted, lease_deadline)) => {
+                // Start the guard, with the default notice of a loss (`None`). This fails with
+                // `Unknown` if the grant is already lost, and the tick is then used up.
                 match self.keep_for_job(granted.leases, lease_deadline, None).await {
                     Ok(guard) => Ok(Some(guard)),
                     Err(ClientError::Unknown(reason)) => Err(ClientError::Unknown(format!(

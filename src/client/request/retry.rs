@@ -200,6 +200,8 @@ impl Client {
 
         let mut hedge_config =
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
+        // An acquire retries a rate rejection until its wait ends. A local request needs no leader,
+        // so its response or silence says nothing about the quorum.
         hedge_config.wait_ends_at = request.wait_ends_at;
         hedge_config.is_local = request.is_local();
         // Renewals, releases and failure reports are also resent to every node at an interval.
@@ -276,6 +278,7 @@ impl Client {
         node: usize,
         send_state: &SendState,
     ) -> Option<Result<RawResponse, AttemptError>> {
+        // That connection serves only small acquires, inspections, renewals and releases.
         if !can_multiplex(&request.method, request.path, &request.body) {
             return None;
         }
@@ -300,7 +303,8 @@ impl Client {
     }
 
     /// Sends an idempotent request, over a pooled connection if there is one, and reads the
-    /// response head.
+    /// response head. If the pooled connection breaks, the request is sent again on a new one, and
+    /// `record_lost` notes that the first copy may still take effect.
     pub(crate) async fn send_and_read_head(
         &self,
         request: &ApiRequest<'_>,
@@ -359,7 +363,8 @@ impl Client {
         Ok(connection)
     }
 
-    /// Sends a request that is not idempotent to one node at a time.
+    /// Sends a request to one node at a time, because concurrent copies would distort each other's
+    /// responses. After a lost response, it is repeated unless its policy is `Never`.
     async fn send_sequentially(
         &self,
         request: &ApiRequest<'_>,

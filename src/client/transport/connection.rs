@@ -145,6 +145,7 @@ impl HttpConnection {
     /// Connects to the endpoint, or to the in-memory fake of tests. All requests on the connection
     /// present this identity. `address_offset` selects among the addresses of a host name, and the
     /// connection holds `connection_count` so that its reference count tells how many are open.
+    /// `purpose` says whether the connection carries event streams or plain responses.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         address_offset: usize,

@@ -316,6 +316,7 @@ where
             return Err(response_error(status, &body));
         }
 
+        // An overdue response hints at a lost quorum, which error messages then mention.
         call.record_silence(now);
         call.fail_timed_out_attempts(now);
 
@@ -337,7 +338,8 @@ where
             call.resend_to_all_nodes(now, &attempt);
         }
 
-        // A response that has arrived takes precedence over a timer that has also expired.
+        // A response that has arrived takes precedence over a timer that has also expired. A timer
+        // that fires late, as after a process pause, waits a little longer for unread responses.
         let wake_at = call.next_timer(now);
         tokio::select! {
             biased;

@@ -186,7 +186,7 @@ impl MultiplexedConnection {
         state.append(&["content-length: ", itoa::Buffer::new().format(body.len()), "\r\n"]);
 
         // A node lets only a numbered request wait, because the wait of an ordered request would
-        // delay all later responses.
+        // delay all later responses. `last_number` is `None` if the node does not support numbers.
         if waits_briefly && let Some(last_number) = state.last_number {
             let number = (last_number + 1) % CALL_NUMBER_MODULUS;
             state.append(&[CALL_NUMBER_HEADER, ": ", itoa::Buffer::new().format(number), "\r\n"]);

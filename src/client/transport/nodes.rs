@@ -309,6 +309,8 @@ impl Nodes {
     }
 
     /// Takes the node's most recently used open connection from the pool, if there is one.
+    /// `purpose` keeps event streams apart from plain requests, which a node serves faster on a
+    /// connection that has carried nothing else.
     pub(crate) fn take_from_pool(
         &self,
         node: usize,

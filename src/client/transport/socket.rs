@@ -142,6 +142,7 @@ impl Identity {
     }
 
     /// Connects to the node with TCP, through the proxy and with TLS if they are configured.
+    /// `address_offset` selects which address of a host name is tried first.
     async fn open(
         &self,
         endpoint: &Endpoint,
