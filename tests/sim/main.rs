@@ -52,6 +52,9 @@ mod feature_levels;
 mod fixture;
 mod host;
 mod invariants;
+#[expect(dead_code, reason = "only the random runs of the state machine check for stuck waiters")]
+#[path = "../../src/lock/tests/log_oracle/mod.rs"]
+mod log_oracle;
 mod net;
 mod node;
 mod oracle;

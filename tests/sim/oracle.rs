@@ -18,6 +18,7 @@ use oarlock_storage::types::Vote;
 use crate::fault_coverage::FaultCoverage;
 use crate::faults::upgrades::PINNED_LEVEL;
 use crate::invariants::{self, ClientResponse, Entry, Invariant, Observation, Seen};
+use crate::log_oracle::LogOracle;
 use crate::trace::{Now, Trace, hash};
 
 /// Interval, in entries, between checks of the state machine's internal invariants.
@@ -43,6 +44,8 @@ pub(crate) struct Oracle {
     now: Now,
     trace: Trace,
     coverage: FaultCoverage,
+    /// `None` if only replication is checked.
+    log_oracle: Option<LogOracle>,
     invariants: Vec<Box<dyn Invariant>>,
     /// Hash of the events and outcomes of each entry, by its index.
     effects: BTreeMap<u64, u64>,
@@ -68,6 +71,7 @@ impl Oracle {
             now,
             trace,
             coverage: coverage.clone(),
+            log_oracle: Some(LogOracle::default()),
             invariants: invariants::all(coverage),
             effects: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -83,6 +87,7 @@ impl Oracle {
 
     /// Turns off the invariants that rely on the labels and reports of `clients`.
     pub(crate) fn check_only_replication(&mut self) {
+        self.log_oracle = None;
         self.invariants = invariants::of_replication();
     }
 
@@ -149,7 +154,8 @@ impl Oracle {
             self.counts.events += events.len() as u64;
             let (at_ms, stable_ms) = (self.now.ms(), self.stable_ms);
             let (level, commands) = (log_entry.level, &log_entry.commands[..]);
-            let entry = Entry { index, level, at_ms, stable_ms, events, commands, outcomes };
+            let entry = Entry { level, at_ms, stable_ms, events, commands, outcomes };
+            self.check_log(index, &entry);
             self.counts.grants += entry.grants().count() as u64;
             self.counts.expiries += entry.expiries().count() as u64;
             let others: Vec<Event> =
@@ -162,6 +168,14 @@ impl Oracle {
                     &without_holders
                 })
             });
+        }
+    }
+
+    fn check_log(&mut self, index: u64, entry: &Entry<'_>) {
+        let Some(log_oracle) = &mut self.log_oracle else { return };
+        match log_oracle.check_entry(entry.commands, entry.events, entry.outcomes) {
+            Ok(reached) => reached.into_iter().for_each(|situation| self.coverage.reach(situation)),
+            Err(why) => self.report_violation(format!("{why}, in entry {index}")),
         }
     }
 

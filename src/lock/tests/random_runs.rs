@@ -1,6 +1,6 @@
 //! Long seeded runs of the state machine under the conditions of a cluster: a leader proposes
 //! `Advance` when a deadline is due, replicas are rebuilt from rows, and backups are restored. The
-//! oracle in [`generator::oracle`] checks the guarantees from what clients can observe.
+//! [`LogOracle`] checks the guarantees from what clients can observe.
 //!
 //! To run more seeds:
 //!
@@ -18,8 +18,8 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::LeaseTime;
 
-use crate::generator::oracle::Oracle;
 use crate::generator::{CommandGenerator, NAMES, name};
+use crate::log_oracle::LogOracle;
 use crate::seeds::selected_seeds;
 
 const ENTRIES: usize = 300;
@@ -69,29 +69,33 @@ struct Run {
     machine: Machine,
     copy: Machine,
     stored: Rows,
-    oracle: Oracle,
+    oracle: LogOracle,
+    revision: u64,
 }
 
 impl Run {
     fn new(limits: Limits) -> Self {
         let (machine, copy) = (Machine::with_limits(limits), Machine::with_limits(limits));
-        Self { limits, machine, copy, stored: Rows::new(), oracle: Oracle::default() }
+        Self {
+            limits,
+            machine,
+            copy,
+            stored: Rows::new(),
+            oracle: LogOracle::default(),
+            revision: 0,
+        }
     }
 
     fn apply(&mut self, commands: Vec<(LeaseTime, Command)>) -> Vec<Outcome> {
-        for (at, command) in &commands {
-            self.oracle.record_command(command, *at);
-        }
         let entry = Entry { level: LEVEL, wall_ms: 7, commands };
         let applied = self.machine.apply(&entry).expect("the level is known");
         assert_eq!(self.copy.apply(&entry).as_ref(), Ok(&applied), "the copy differs");
         for event in &applied.events {
-            self.oracle.check_event(event, self.machine.now());
+            self.revision += 1;
+            assert_eq!(event.revision.0, self.revision, "revisions have a gap");
         }
-        for ((_, command), outcome) in entry.commands.iter().zip(&applied.outcomes) {
-            self.oracle.check_outcome(command, outcome);
-            self.oracle.record_outcome(outcome);
-        }
+        let checked = self.oracle.check_entry(&entry.commands, &applied.events, &applied.outcomes);
+        checked.expect("the entry keeps the guarantees");
         self.machine.check().expect("every invariant holds");
         applied.outcomes
     }
@@ -140,7 +144,7 @@ impl Run {
         for _ in 0..2_000 {
             let now = clients.now;
             let queued = NAMES.iter().flat_map(|lock| self.machine.queue(&name(lock)));
-            let leases: Vec<LeaseId> = self.oracle.held().into_iter().chain(queued).collect();
+            let leases: Vec<LeaseId> = self.oracle.held_leases().chain(queued).collect();
             let leases =
                 leases.into_iter().map(|lease_id| Command::from(Operation::Release { lease_id }));
             let values =
@@ -173,7 +177,7 @@ fn run(seed: u64) {
         run.apply(commands);
         if has_leader {
             run.advance(clients.now);
-            run.oracle.check_no_stuck_waiter(&run.machine);
+            run.oracle.assert_no_stuck_waiter(&run.machine, &NAMES.map(name));
         }
         if index % copied_every == 0 {
             run.rebuild_and_restore(&mut clients);

@@ -1,6 +1,5 @@
-//! Builds are ordered for each lock and pipeline. A build is superseded only by a higher one of its
-//! own pipeline, and no command is granted a lock after a higher build of its pipeline. A
-//! request that overrides is never superseded.
+//! No command is granted a lock after a higher build of its pipeline. That holds only while the lock
+//! stores its builds, which it does for a whole simulated run.
 //!
 //! The simulated pipelines use separate ranges of numbers, so a comparison across pipelines is
 //! detected. `joins.rs` checks the order of the commands that join a grant.
@@ -10,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::command::Operation;
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Metadata};
-use oarlock_core::outcome::{EndReason, Grant, Outcome, Rejection};
+use oarlock_core::outcome::Grant;
 
 use super::{Entry, Invariant, KIND_KEY, noted, noted_in, overrides};
 use crate::fault_coverage::FaultCoverage;
@@ -23,7 +22,6 @@ pub(crate) const PIPELINE_KEY: &str = "pipeline";
 pub(super) type HighestBuilds = BTreeMap<String, u64>;
 
 /// The build of a request.
-#[derive(Debug)]
 pub(super) struct Build {
     pipeline: String,
     number: u64,
@@ -73,25 +71,12 @@ impl OverriddenLocks {
 pub(super) struct Builds {
     coverage: FaultCoverage,
     overridden: OverriddenLocks,
-    requested: BTreeMap<LockName, HighestBuilds>,
     granted: BTreeMap<LockName, HighestBuilds>,
 }
 
 impl Builds {
     pub(super) fn new(coverage: FaultCoverage) -> Self {
         Self { coverage, ..Self::default() }
-    }
-
-    fn check_superseded(&self, name: &LockName, build: &Build) -> Result<(), String> {
-        self.coverage.reach("a build superseded");
-        if build.overrides {
-            return Err(format!("{build:?} overrides, and was superseded on {name}"));
-        }
-        let requested = self.requested.get(name);
-        if requested.is_some_and(|requested| build.is_behind(requested)) {
-            return Ok(());
-        }
-        Err(format!("{build:?} was superseded on {name}, which has seen {requested:?}"))
     }
 
     fn check_granted(&mut self, grant: &Grant) -> Result<(), String> {
@@ -128,29 +113,10 @@ impl Invariant for Builds {
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         self.overridden.record(entry);
-        for (_, operation, outcome) in entry.operations() {
-            let Operation::Acquire(acquire) = operation else { continue };
-            let Some(build) = Build::of(&acquire.metadata) else { continue };
-            let name = &acquire.claims()[0].name;
-            build.record_in(self.requested.entry(name.clone()).or_default());
-
-            if let Outcome::Rejected(Rejection::Superseded { .. }) = outcome {
-                self.check_superseded(name, &build)?;
-            }
-        }
-
         for event in entry.events {
-            match &event.kind {
-                // The build of a disconnected client counts only after it has claimed the grant.
-                EventKind::Granted { grant, is_attached: true, .. } => self.check_granted(grant)?,
-                EventKind::Ended { ended, metadata, .. }
-                    if ended.end_reason == EndReason::Superseded =>
-                {
-                    if let Some(build) = Build::of(metadata) {
-                        self.check_superseded(&ended.name, &build)?;
-                    }
-                }
-                _ => {}
+            // The build of a disconnected client counts only after it has claimed the grant.
+            if let EventKind::Granted { grant, is_attached: true, .. } = &event.kind {
+                self.check_granted(grant)?;
             }
         }
         Ok(())

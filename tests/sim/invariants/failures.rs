@@ -1,14 +1,10 @@
 //! Failure reports:
 //!
-//! - A kept lease ends only by a release with its id, by the name of its lock, or by force.
-//!   Its TTL, its maximum hold time and the release of its named holder do not end it.
-//! - Until then, no other client is granted the lock, and no new lease joins the grant.
-//! - After stopped work, the lock is not granted for its lock-delay. `delay.rs` checks that for the
-//!   locks without named holders.
+//! - No new lease joins the grant of a kept lease.
+//! - After stopped work, the lock of a named holder is not granted for its lock-delay.
 //! - The retry of a report, or of a release by name, has no second effect.
 //!
-//! The commands show in which order leases were kept and released. The events of an entry are
-//! checked afterwards, against the leases that are still kept.
+//! The log oracle checks that a kept lease holds its lock, and the lock-delay of the other locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +16,7 @@ use oarlock_core::time::LeaseTime;
 use super::dedup::RETENTION_MS;
 use super::{Entry, Invariant, NAMED, grants_in};
 use crate::fault_coverage::FaultCoverage;
+use crate::log_oracle::kept::KeptLeases;
 
 /// The lock that the clients keep. It is always exclusive.
 pub(crate) const MIGRATION_LOCK: &str = "migration";
@@ -29,7 +26,7 @@ pub(crate) const MIGRATION_DELAY_MS: u64 = 500;
 #[derive(Default)]
 pub(super) struct Failures {
     coverage: FaultCoverage,
-    kept: BTreeMap<LeaseId, Grant>,
+    kept: KeptLeases,
     /// The leases that are known to hold, or to have held, their lock.
     holders: BTreeSet<LeaseId>,
     /// The latest result of each lease that was reported.
@@ -53,26 +50,26 @@ impl Failures {
         operation: &Operation,
         outcome: &Outcome,
     ) -> Result<(), String> {
-        match (operation, outcome) {
-            (Operation::ReportFailure(report), Outcome::FailureReported(results)) => {
-                for (lease_id, result) in report.lease_ids.iter().zip(results) {
-                    self.reported(now, report, *lease_id, result)?;
-                }
+        // A report is checked against the leases that were kept before it, and a release against
+        // those that remain.
+        if let (Operation::ReportFailure(report), Outcome::FailureReported(results)) =
+            (operation, outcome)
+        {
+            for (lease_id, result) in report.lease_ids.iter().zip(results) {
+                self.reported(now, report, *lease_id, result)?;
             }
-            (Operation::Release { lease_id }, Outcome::Released(ended)) => {
+        }
+        self.kept.record(operation, outcome);
+
+        match (operation, outcome) {
+            (Operation::Release { .. }, Outcome::Released(ended)) => {
                 self.released.extend(ended.token);
-                if self.kept.remove(lease_id).is_some() {
-                    self.coverage.reach("a kept lock released by its id");
-                }
             }
             (Operation::ReleaseKept(release), Outcome::HolderReleased { ended, .. }) => {
                 self.released_by_name(now, release, ended)?;
             }
             (Operation::ReleaseHolder(_), Outcome::HolderReleased { ended, .. }) => {
                 self.released.extend(ended.iter().filter_map(|ended| ended.token));
-            }
-            (_, Outcome::ForceReleased(ended)) => {
-                self.end_kept(ended, "a kept lock released by force");
             }
             _ => grants_in(outcome).iter().try_for_each(|grant| self.received(grant))?,
         }
@@ -87,10 +84,11 @@ impl Failures {
         result: &FailedLease,
     ) -> Result<(), String> {
         let earlier = self.results.insert(lease_id, result.clone());
+        let was_kept = self.kept.grants().any(|grant| grant.lease_id == lease_id);
         let is_valid = match (&earlier, result) {
             // A lease can be kept only once, and no report releases it.
-            (Some(_), FailedLease::Kept(_)) => self.kept.contains_key(&lease_id),
-            _ if self.kept.contains_key(&lease_id) => false,
+            (Some(_), FailedLease::Kept(_)) => was_kept,
+            _ if was_kept => false,
             (None, FailedLease::Kept(_)) => report.keeps_locks,
             (Some(FailedLease::Released(first)), FailedLease::Released(ended)) => first == ended,
             // A report that is to keep the lock finds it released only after a release.
@@ -109,10 +107,7 @@ impl Failures {
         }
 
         let (name, token, stopped_at) = match result {
-            FailedLease::Kept(grant) => {
-                self.kept.insert(lease_id, grant.as_ref().clone());
-                (&grant.name, Some(grant.token), now)
-            }
+            FailedLease::Kept(grant) => (&grant.name, Some(grant.token), now),
             FailedLease::Released(ended) => (&ended.name, ended.token, ended.ended_at),
             FailedLease::Rejected(_) => return Ok(()),
         };
@@ -129,11 +124,11 @@ impl Failures {
         release: &ReleaseKept,
         ended: &[LeaseEnd],
     ) -> Result<(), String> {
-        let has_kept = |failures: &Self| failures.kept_on(&release.name).next().is_some();
+        let has_kept = self.kept_on(&release.name).next().is_some();
         if let Some((first_at, first)) = self.releases_by_name.get(&release.request_id) {
             // If the retry has released a lease nevertheless, the end of its grant shows that.
             if first == ended {
-                if has_kept(self) {
+                if has_kept {
                     self.coverage.reach("a release by name repeated after a later failure");
                 }
                 return Ok(());
@@ -145,20 +140,10 @@ impl Failures {
 
         self.releases_by_name.insert(release.request_id, (now, ended.to_vec()));
         self.released.extend(ended.iter().filter_map(|ended| ended.token));
-        self.end_kept(ended, "a kept lock released by its name");
-        if has_kept(self) {
+        if has_kept {
             return Err(format!("{release:?} has ended only {ended:?}"));
         }
         Ok(())
-    }
-
-    /// Forgets the kept leases of the ended grants. `how` is the event for the coverage.
-    fn end_kept(&mut self, ended: &[LeaseEnd], how: &'static str) {
-        let count_before = self.kept.len();
-        self.kept.retain(|_, grant| ended.iter().all(|end| end.token != Some(grant.token)));
-        if self.kept.len() < count_before {
-            self.coverage.reach(how);
-        }
     }
 
     /// Checks a grant in an outcome. No event describes a lease that joins a grant.
@@ -171,10 +156,6 @@ impl Failures {
     }
 
     fn check_new_grant(&self, grant: &Grant) -> Result<(), String> {
-        if let Some(kept) = self.kept_on(&grant.name).find(|earlier| earlier.token < grant.token) {
-            return Err(format!("{kept:?} is kept, and followed by {grant:?}"));
-        }
-
         let closed_until = self.closed_until.range(..grant.token).map(|(_, until)| *until).max();
         if is_migration_lock(&grant.name) && Some(grant.granted_at) < closed_until {
             return Err(format!("stopped work may run until {closed_until:?}, after {grant:?}"));
@@ -183,7 +164,7 @@ impl Failures {
     }
 
     fn kept_on(&self, name: &LockName) -> impl Iterator<Item = &Grant> {
-        self.kept.values().filter(move |grant| grant.name == *name)
+        self.kept.grants().filter(move |grant| grant.name == *name)
     }
 }
 
@@ -204,12 +185,6 @@ impl Invariant for Failures {
         self.holders.extend(entry.grants().map(|grant| grant.lease_id));
         for (now, operation, outcome) in entry.operations() {
             self.on_operation(now, operation, outcome)?;
-        }
-
-        for ended in entry.ends() {
-            if self.kept_on(&ended.name).any(|grant| Some(grant.token) == ended.token) {
-                return Err(format!("a kept grant has ended without a release: {ended:?}"));
-            }
         }
         entry.grants().try_for_each(|grant| self.check_new_grant(grant))
     }

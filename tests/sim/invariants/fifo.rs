@@ -7,8 +7,8 @@ use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::EndReason;
 
-use super::freezes::Freezes;
 use super::{Entry, Invariant};
+use crate::log_oracle::freezes::Freezes;
 
 #[derive(Default)]
 pub(super) struct Fifo {
@@ -21,7 +21,9 @@ pub(super) struct Fifo {
 impl Fifo {
     /// Whether a freeze covers a lock for which this client waits.
     fn is_frozen_out(&self, owner: &String) -> bool {
-        self.queues.iter().any(|(name, queue)| queue.contains(owner) && self.freezes.cover(name))
+        self.queues
+            .iter()
+            .any(|(name, queue)| queue.contains(owner) && self.freezes.over(name).next().is_some())
     }
 
     /// The first waiter that no freeze blocks.
@@ -39,13 +41,14 @@ impl Invariant for Fifo {
         let mut given: Option<&LockName> = None;
         for event in entry.events {
             let given_to = given.take();
-            self.freezes.note(&event.kind);
             match &event.kind {
                 EventKind::Queued { name, owner, .. } => {
                     let queue = self.queues.entry(name.clone()).or_default();
                     queue.push_back(owner.as_str().to_owned());
                 }
                 EventKind::Granted { grant, was_queued, .. } => {
+                    // The simulated freezes have no exceptions.
+                    self.freezes.record_grant(grant, &[]);
                     let again = !self.granted.insert(grant.token);
                     let (owner, next) = (grant.owner.as_str(), self.next(&grant.name));
                     let is_next = next.is_some_and(|next| next == owner);
@@ -59,6 +62,7 @@ impl Invariant for Fifo {
                     }
                 }
                 EventKind::Ended { ended, owner, .. } => {
+                    self.freezes.record_end(ended);
                     if ended.end_reason == EndReason::HandedOver {
                         given = Some(&ended.name);
                     }

@@ -12,7 +12,8 @@ use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::Outcome;
 
-use super::{ClientResponse, Entry, FORCED_GENTLY, Invariant, Observation, compatible};
+use super::{ClientResponse, Entry, FORCED_GENTLY, Invariant, Observation};
+use crate::log_oracle::exclusion::compatible;
 
 /// The client's safety margin.
 const MARGIN_MS: u64 = 50;

@@ -1,21 +1,18 @@
 //! The invariants, one per file. They are independent of the code under test: they see only the
-//! applied events in log order, and the observations of the clients.
+//! applied events in log order, and the observations of the clients. The checks that need only the
+//! log, and hold for any workload, are in [`log_oracle`](crate::log_oracle).
 //!
 //! An invariant returns an error to report a violation. The oracle prefixes it with
 //! [`Invariant::name`], which the `Says:` patterns in `tests/bugs` match.
 
 pub(crate) mod builds;
 mod dedup;
-mod delay;
 mod durable;
-mod exclusion;
 mod expiry;
 mod expiry_latency;
 pub(crate) mod failures;
 mod fifo;
 mod forced;
-mod freezes;
-mod frozen;
 mod grace;
 mod handover;
 pub(crate) mod joins;
@@ -31,10 +28,8 @@ mod values;
 mod votes;
 mod watch;
 
-use std::collections::BTreeMap;
-
 pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
-use oarlock_core::command::{Command, Mode, Operation};
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId, Token};
 use oarlock_core::outcome::{EndReason, FailedLease, Grant, LeaseEnd, Outcome, ValueInfo};
@@ -47,7 +42,6 @@ use crate::fault_coverage::FaultCoverage;
 
 /// An applied entry. The invariants see it once, when the first node applies it.
 pub(crate) struct Entry<'a> {
-    pub(crate) index: u64,
     /// The feature level whose rules apply to the entry.
     pub(crate) level: u16,
     pub(crate) at_ms: u64,
@@ -229,8 +223,8 @@ pub(crate) enum Seen<'a> {
     End(u64),
 }
 
-/// Force-release reasons that encode the lock-delay for the invariants: the rest of the lease, or
-/// the number of milliseconds that follows.
+/// Force-release reasons that show the lock-delay: the rest of the lease, or the number of
+/// milliseconds that follows.
 pub(crate) const FORCED_GENTLY: &str = "for what remains";
 pub(crate) const FORCED_FOR_MS: &str = "for ms ";
 
@@ -316,7 +310,6 @@ pub(crate) fn of_replication() -> Vec<Box<dyn Invariant>> {
 
 pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
     vec![
-        Box::new(exclusion::Exclusion::default()),
         Box::new(tokens::Tokens::default()),
         Box::new(fifo::Fifo::default()),
         Box::new(dedup::Dedup::default()),
@@ -328,9 +321,7 @@ pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
         Box::new(rejections::Rejections::default()),
         Box::new(metadata::Metadata),
         Box::new(votes::Votes::default()),
-        Box::new(delay::Delay::new(coverage.clone())),
         Box::new(forced::Forced::new(coverage.clone())),
-        Box::new(frozen::Frozen::new(coverage.clone())),
         Box::new(handover::HandOver::new(coverage.clone())),
         Box::new(sessions::Sessions::new(coverage.clone())),
         Box::new(values::Values::new(coverage.clone())),
@@ -343,27 +334,3 @@ pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
         Box::new(watch::Watch::new(coverage.clone())),
     ]
 }
-
-/// Whether grants in these modes may hold one lock together.
-pub(crate) fn compatible(modes: &[Mode]) -> bool {
-    if modes.len() < 2 {
-        return true;
-    }
-    let shared = modes.iter().all(|mode| *mode == Mode::Shared);
-    let permits: Option<Vec<(u32, u32)>> = modes
-        .iter()
-        .map(|mode| match mode {
-            Mode::Permits(permits) => Some((permits.count(), permits.limit())),
-            Mode::Exclusive | Mode::Shared => None,
-        })
-        .collect();
-    shared
-        || permits.is_some_and(|permits| {
-            let limit = permits[0].1;
-            permits.iter().all(|(_, its)| *its == limit)
-                && permits.iter().map(|(count, _)| count).sum::<u32>() <= limit
-        })
-}
-
-/// The holders of each lock, by token.
-pub(crate) type Holders = BTreeMap<LockName, BTreeMap<Token, Mode>>;

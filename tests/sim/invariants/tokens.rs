@@ -1,7 +1,7 @@
-//! P2: fencing tokens increase, in log order and as clients observe them. A request that is sent
-//! after another one's response gets a higher token.
+//! P2: fencing tokens increase as clients observe them. A request that is sent after another one's
+//! response gets a higher token.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::ids::{LeaseId, Token};
 
@@ -9,8 +9,7 @@ use super::{ClientResponse, Entry, Invariant, Observation};
 
 #[derive(Default)]
 pub(super) struct Tokens {
-    newest: Token,
-    owners: BTreeMap<Token, String>,
+    tokens: BTreeSet<Token>,
     leases: BTreeMap<LeaseId, Token>,
     /// The highest token in any response, by time.
     observed: BTreeMap<u64, Token>,
@@ -28,15 +27,7 @@ impl Invariant for Tokens {
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for grant in entry.grants() {
             self.leases.insert(grant.lease_id, grant.token);
-            if grant.token <= self.newest {
-                // A session that acquires a lock again shares the existing grant.
-                if grant.session_id.is_some() && self.owners.contains_key(&grant.token) {
-                    continue;
-                }
-                return Err(format!("{} after {}", grant.token.0, self.newest.0));
-            }
-            self.newest = grant.token;
-            self.owners.insert(grant.token, grant.owner.as_str().to_owned());
+            self.tokens.insert(grant.token);
         }
         Ok(())
     }
@@ -50,7 +41,7 @@ impl Invariant for Tokens {
             let known = self.leases.get(&grant.lease_id);
             // A session that acquires a lock again gets another lease on its grant. No event
             // reports that lease.
-            let shares = grant.session_id.is_some() && self.owners.contains_key(&grant.token);
+            let shares = grant.session_id.is_some() && self.tokens.contains(&grant.token);
             let again = known.is_none() && shares;
             if known != Some(&grant.token) && !again {
                 return Err(format!("{label} was told {grant:?}, the log has {known:?}"));

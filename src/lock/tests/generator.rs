@@ -5,8 +5,6 @@
 //! sequence of each seed. The generator therefore has its own random number generator, which no
 //! dependency update can change. Do not add, remove or reorder its random draws.
 
-pub(crate) mod oracle;
-
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
     Account, Acquire, Claim, Claims, Command, Failure, ForceTarget, HandOver,
