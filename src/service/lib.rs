@@ -72,6 +72,7 @@ pub mod restore;
 pub mod rpc;
 pub mod schedule;
 mod shutdown;
+#[cfg(any(feature = "single-node", test))]
 pub mod single_node;
 pub mod telemetry;
 pub mod wait_estimate;

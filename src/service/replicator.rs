@@ -1,9 +1,8 @@
 //! The interface between the service and replication.
 //!
-//! `RaftReplicator` implements [`Replicator`] in production, and
-//! [`single_node`](crate::single_node) does in tests. A replicator represents one node: it proposes
-//! and reads locally, or forwards to a given peer. Finding the leader and retrying are the
-//! service's job.
+//! `RaftReplicator` implements [`Replicator`] in production, and `SingleNode` does in tests. A
+//! replicator represents one node: it proposes and reads locally, or forwards to a given peer.
+//! Finding the leader and retrying are the service's job.
 
 use std::time::Duration;
 

@@ -43,7 +43,8 @@ pub struct SingleNode {
     leadership: watch::Sender<Leadership>,
 }
 
-/// Creates a service on a new single-node cluster. Nothing expires unless the caller runs `expire`.
+/// Creates a service on a new single-node cluster. Nothing expires unless the caller runs
+/// [`Service::run_leader_tasks`].
 pub fn service() -> Arc<Service> {
     serve(&SingleNode::new())
 }
