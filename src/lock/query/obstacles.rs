@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::types::acquire_options::FreezeBypass;
 use crate::types::command::Acquire;
 use crate::types::ids::{LockName, Reason};
-use crate::types::outcome::Rejection;
+use crate::types::outcome::{Contention, Rejection};
 
 /// One reason why an acquire would not be granted now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +16,9 @@ pub enum Obstacle {
     Rejected(Rejection),
     /// The lock is held, has waiters or is closed.
     Unavailable,
+    /// The lock is free, but a scheduled job has run too recently for this request. The lock's own
+    /// state does not show that, so the contention says until when it is closed to the request.
+    RecentTick(Box<Contention>),
     /// A freeze covers the lock.
     Frozen,
     /// This newer build has been granted the lock, or is waiting for it.
@@ -59,6 +62,9 @@ impl Machine {
 
         match self.would_grant(&overriding) {
             Ok(true) => None,
+            Err(Rejection::LockHeld(contention)) if self.check_no_recent_tick(acquire).is_err() => {
+                Some(Obstacle::RecentTick(contention))
+            }
             Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
                 Some(Obstacle::Unavailable)
             }

@@ -4,8 +4,10 @@
 use oarlock_client::stream::Cause;
 use oarlock_client::wire;
 use oarlock_core::ids::LockName;
+use oarlock_core::outcome::Contention;
 use oarlock_core::query::LockView;
 use oarlock_core::query::obstacles::Obstacle;
+use oarlock_core::time::LeaseTime;
 
 use super::command;
 use crate::http::app::App;
@@ -45,16 +47,8 @@ async fn describe(app: &App, lock: &LockView, obstacle: Obstacle) -> wire::Obsta
         Obstacle::Rejected(rejection) => {
             Box::pin(app.rejection_error(&rejection, lock.now)).await.as_obstacle()
         }
-        Obstacle::Unavailable => {
-            // A freeze is an obstacle of its own, so it is not repeated here.
-            let explanation = app.explain_ignoring_freezes(&contention::of_view(lock), lock.now);
-            let kind = match explanation.cause {
-                Cause::LockDelay => "lock-delay",
-                Cause::Queue => "queue",
-                Cause::Held | Cause::Free => "held",
-            };
-            wire::Obstacle::new(kind, explanation.text)
-        }
+        Obstacle::Unavailable => describe_contention(app, &contention::of_view(lock), lock.now),
+        Obstacle::RecentTick(contention) => describe_contention(app, &contention, lock.now),
         Obstacle::Frozen => {
             let freezes = app.freezes_covering(&lock.name, lock.now);
             wire::Obstacle::new("frozen", contention::frozen(&freezes))
@@ -64,4 +58,15 @@ async fn describe(app: &App, lock: &LockView, obstacle: Obstacle) -> wire::Obsta
             format!("newer build {build} has been granted the lock or is waiting for it"),
         ),
     }
+}
+
+fn describe_contention(app: &App, contention: &Contention, now: LeaseTime) -> wire::Obstacle {
+    // A freeze is an obstacle of its own, so it is not repeated here.
+    let explanation = app.explain_ignoring_freezes(contention, now);
+    let kind = match explanation.cause {
+        Cause::LockDelay => "lock-delay",
+        Cause::Queue => "queue",
+        Cause::Held | Cause::Free => "held",
+    };
+    wire::Obstacle::new(kind, explanation.text)
 }

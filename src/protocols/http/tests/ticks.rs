@@ -66,6 +66,18 @@ async fn clients_of_both_releases_skip_each_others_tick() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dry_run_of_shared_start_explains_recent_tick() {
+    let node = Node::new();
+    release(&node, &node.post("/v1/locks/job", START).await.ok()).await;
+
+    let shared = r#"{"owner":"a","ttl_ms":5000,"mode":"shared","once":{"period_ms":60000}}"#;
+    let dry = node.post("/v1/locks/job?dry_run=true", shared).await.ok();
+    let skipped = node.post("/v1/locks/job", shared).await.expect_error(409, "lock-held");
+    let obstacle = json!({ "type": "lock-delay", "text": skipped["why"]["text"] });
+    assert_eq!(dry["obstacles"], json!([obstacle]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_clock_far_in_future_does_not_block_next_tick() {
     let node = Node::new();
     let once = json!({ "period_ms": 60_000, "started_ms": 9_000_000_000_000_u64 });
