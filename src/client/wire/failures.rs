@@ -115,7 +115,7 @@ pub enum FailedLeaseStatus {
     Released,
     /// The lease holds its lock until it is released.
     Kept,
-    /// The lease did not hold its lock when the report arrived.
+    /// The report did not change the lease, usually because it had already ended. See `problem`.
     Lost,
 }
 

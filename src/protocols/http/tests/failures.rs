@@ -88,6 +88,16 @@ async fn failure_report_keeps_other_locks_if_one_was_lost() {
     assert_eq!(leases[0]["problem"], node.delete(&format!("/v1/leases/{lost}")).await.json());
 }
 
+/// Released clients know only three statuses, so `lost` also stands for an unchanged lease.
+#[tokio::test(start_paused = true)]
+async fn lease_that_cannot_be_kept_is_reported_as_lost_and_stays_held() {
+    let node = Node::new();
+    let lease = node.post("/v1/locks/db", r#"{"owner":"ci","ttl_ms":null}"#).await.ok();
+    let result = node.fail(&lease, "failed", true).await;
+    assert_eq!([&result["status"], &result["problem"]["type"]], ["lost", "bad-request"]);
+    assert_eq!(node.fail(&lease, "failed", false).await["status"], "released");
+}
+
 #[tokio::test(start_paused = true)]
 async fn kept_lock_is_released_by_name_only_for_its_identity() {
     let node = Node::new();
