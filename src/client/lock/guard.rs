@@ -29,9 +29,9 @@ use crate::lock::late_grant::RELEASE_TIMEOUT;
 use crate::lock::loss_timer;
 use crate::wire::{FailureRequest, FailureResponse, Lease, Wanted, WorkResult};
 
-/// The reason of a loss that the keep-alive task has not reported in time.
-const OVERDUE_REASON: &str = "the process was paused, or the runtime that renews the lock is busy; \
-                              use `spawn_blocking` for blocking work";
+/// The reason of a loss that the keep-alive task has not reported in time. The CLI prints it too, so
+/// the advice for Rust programs is in the documentation of [`LockGuard`].
+const OVERDUE_REASON: &str = "the process was paused, or the task that renews the lock was blocked";
 
 /// Holds one or more locks, which a background task renews on the runtime that acquired them.
 ///
@@ -412,6 +412,12 @@ mod tests {
             let poll = Pin::new(&mut lost).poll(&mut Context::from_waker(Waker::noop()));
             assert!(matches!(poll, Poll::Ready(Loss::NotRenewed(_))), "{poll:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn overdue_loss_gives_no_advice_about_rust() {
+        let message = loss_without_report(false).await.to_string();
+        assert!(message.contains("paused") && !message.contains("spawn_blocking"), "{message}");
     }
 
     #[tokio::test]
