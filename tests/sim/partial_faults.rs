@@ -1,12 +1,14 @@
 //! Tests of network faults that leave a quorum. The seeds cover these faults in general; see `faults/partial.rs`.
 
+use std::sync::{Arc, OnceLock};
+
 use futures_util::FutureExt as _;
 use oarlock_core::command::{Acquire, Operation};
 use oarlock_core::ids::{LeaseId, RequestId};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::Grace;
 use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::rpc::messages::RpcRequest;
+use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, TransferResult};
 
 use crate::disk::Survival;
 use crate::fault_coverage::HEALING;
@@ -65,6 +67,24 @@ fn leader_that_accepts_no_connection_serves_through_its_followers() {
     assert!(matches!(fixture.run(&release.into()), Outcome::Released(_)));
     assert!(matches!(fixture.outcome(&waiter), Outcome::Granted(_)));
     assert_eq!(fixture.violation(), None);
+}
+
+#[test]
+fn transfer_from_leader_that_accepts_no_connection_reports_its_successor() {
+    let mut fixture = cluster_with_leader(LEADER);
+    fixture.cluster.step(HEALING, &Step::BlockDials(vec![(1, LEADER), (3, LEADER)]));
+    idle(&mut fixture, FAULT_MS);
+
+    let (handle, service) = fixture.cluster.listeners.service(GATEWAY).expect("the gateway runs");
+    let result = Arc::new(OnceLock::new());
+    let shared_result = Arc::clone(&result);
+    handle.spawn(async move {
+        let response = call_as_admin(&service, RpcRequest::TransferLeader(Some(3))).await;
+        shared_result.get_or_init(|| response.map(|response| response.body));
+    });
+    assert!(fixture.runs_until(TIMEOUT_MS, |_| result.get().is_some()), "no response");
+    assert_eq!(result.get(), Some(&Ok(ResponseBody::Transfer(TransferResult::To(3)))));
+    assert_eq!(fixture.cluster.serving(), Some(3));
 }
 
 #[test]

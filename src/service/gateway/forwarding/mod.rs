@@ -47,6 +47,7 @@ use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     MembershipResponse, NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest, RpcResponse,
+    TransferResult,
 };
 use crate::rpc::request_info::RequestInfo;
 use crate::rpc::typed::TypedRequest;
@@ -591,7 +592,15 @@ impl Service {
 
         // A request that cannot be retried has only this chance of a definite result.
         if RequestInfo::of(&pending.request).retry_policy() == RetryPolicy::Never {
-            return attempt.await;
+            let mut response = attempt.await?;
+            // A former leader that accepts no connections never hears from its successor, and
+            // takes its transfer for a failure.
+            if let ResponseBody::Transfer(result @ TransferResult::NotInTime) = &mut response.body
+                && let Some(successor) = leadership.borrow().leader_id.filter(|id| *id != leader)
+            {
+                *result = TransferResult::To(successor);
+            }
+            return Ok(response);
         }
 
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
