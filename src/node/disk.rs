@@ -84,10 +84,11 @@ impl TransferBackoff {
 
 /// Updates the disk usage metrics. No decision depends on them.
 pub(super) async fn measure(log: LogStore, snapshots: Arc<Snapshots>, metrics: Arc<Metrics>) {
+    let log_bytes = log.bytes();
     let mut ticks = tokio::time::interval(SIZES_INTERVAL);
     loop {
         ticks.tick().await;
-        metrics.log_size(log.sizes().bytes);
+        metrics.log_size(log_bytes());
         metrics.snapshot_size(snapshots.current().map_or(0, |file| file.bytes()));
     }
 }

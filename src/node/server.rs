@@ -48,7 +48,7 @@ use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle, StateMachine};
-use oarlock_storage::types::Member;
+use oarlock_storage::types::{Member, index_of};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
@@ -429,8 +429,7 @@ fn audit(
     }
 
     // The audit file reports a gap if it ends before the last applied entry.
-    let applied_index =
-        machine.with_position(|_, position| position.last_log_id.map_or(0, |last| last.index));
+    let applied_index = machine.with_position(|_, position| index_of(position.last_log_id));
     let retention = config.audit_retention();
     let audit = Audit::start(
         &config.audit_file,

@@ -59,7 +59,7 @@ use oarlock_storage::blocking::blocking;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
-use oarlock_storage::types::{CommittedLeaderId, LogId, Vote};
+use oarlock_storage::types::{CommittedLeaderId, LogId, Vote, index_of};
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -374,7 +374,7 @@ impl RaftReplicator {
     }
 
     fn applied_index(&self) -> u64 {
-        self.machine.with_position(|_, position| index_or_zero(position.last_log_id))
+        self.machine.with_position(|_, position| index_of(position.last_log_id))
     }
 
     /// Returns an upper bound of the age of a follower's state, based on the latest beacon whose
@@ -471,10 +471,6 @@ fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|current| std::mem::replace(current, value) != value);
 }
 
-fn index_or_zero(log_id: Option<LogId>) -> u64 {
-    log_id.map_or(0, |log_id| log_id.index)
-}
-
 /// Returns whether a log that ends at `last` has an entry at `index`.
 fn has_reached(last: Option<LogId>, index: u64) -> bool {
     last.is_some_and(|last| last.index >= index)
@@ -482,7 +478,7 @@ fn has_reached(last: Option<LogId>, index: u64) -> bool {
 
 fn as_backup(file: SnapshotFile) -> Backup {
     Backup {
-        applied_index: index_or_zero(file.meta().last_log_id),
+        applied_index: index_of(file.meta().last_log_id),
         bytes: file.bytes(),
         read_at: Box::new(move |buffer, offset| file.read_at(buffer, offset)),
     }
@@ -685,9 +681,9 @@ impl Replicator for RaftReplicator {
             node_id: self.node_id,
             leader_id: leadership.leader_id,
             term: leadership.term,
-            last_log_index: index_or_zero(metrics.last_log),
+            last_log_index: index_of(metrics.last_log),
             applied_index,
-            snapshot_index: index_or_zero(metrics.snapshot),
+            snapshot_index: index_of(metrics.snapshot),
             members,
             quorum_age,
             answering: Some(responsive),

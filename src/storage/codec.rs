@@ -119,6 +119,13 @@ pub fn frame(kind: u8, seed: u32, out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<
     out.extend_from_slice(&checksum.to_le_bytes());
 }
 
+/// Returns a framed record whose payload is the encoding of `value`.
+pub(crate) fn encode_framed<T: Serialize>(kind: u8, seed: u32, value: &T) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    frame(kind, seed, &mut bytes, |out| encode_into(value, out));
+    bytes
+}
+
 /// A parsed frame whose checksum and version have been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Frame<'a> {

@@ -62,10 +62,8 @@ impl Identity {
 
     /// Replaces the identity file atomically and durably.
     pub fn save(&self, dir: &dyn Files) -> io::Result<()> {
-        let mut bytes = Vec::new();
         let kind = if self.invited { KIND_INVITED } else { KIND_IDENTITY };
-        codec::frame(kind, 0, &mut bytes, |out| codec::encode_into(self, out));
-        replace(dir, FILE_NAME, &bytes)
+        replace(dir, FILE_NAME, &codec::encode_framed(kind, 0, self))
     }
 
     /// Returns whether the node has requested to join and has not been added yet. It then lists
@@ -83,9 +81,7 @@ impl Identity {
 
 /// Stores the configured `node_id` of a joining node, whose actual id comes from its join token.
 pub fn save_configured_id(configured_id: NodeId, dir: &dyn Files) -> io::Result<()> {
-    let mut bytes = Vec::new();
-    codec::frame(KIND_CONFIGURED_ID, 0, &mut bytes, |out| codec::encode_into(&configured_id, out));
-    replace(dir, CONFIGURED_ID_FILE, &bytes)
+    replace(dir, CONFIGURED_ID_FILE, &codec::encode_framed(KIND_CONFIGURED_ID, 0, &configured_id))
 }
 
 /// Returns the configured `node_id` with which the node joined. Returns `None` if the node did not

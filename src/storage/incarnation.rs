@@ -91,9 +91,7 @@ impl IncarnationLog {
     }
 
     fn slot(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        codec::frame(KIND_INCARNATIONS, 0, &mut bytes, |out| codec::encode_into(self, out));
-        bytes
+        codec::encode_framed(KIND_INCARNATIONS, 0, self)
     }
 
     /// Returns the newer of the two lists, and the offset of the other slot.

@@ -74,7 +74,7 @@ pub struct Outcomes(pub Vec<Outcome>);
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 
 /// Returns the index of a log position. The position before the first entry is 0.
-pub(crate) fn index_of(position: Option<LogId>) -> u64 {
+pub fn index_of(position: Option<LogId>) -> u64 {
     position.map_or(0, |id| id.index)
 }
 

@@ -15,11 +15,12 @@
 use std::time::Duration;
 
 use oarlock_storage::mutex::lock;
+use oarlock_storage::types::index_of;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::slow_votes::DISK_WAIT_MAX;
-use super::{RaftReplicator, index_or_zero, own_leader_id, ticks_every};
+use super::{RaftReplicator, own_leader_id, ticks_every};
 use crate::clock;
 
 /// Shortest time without a commit that is reported as a stall.
@@ -199,7 +200,7 @@ impl RaftReplicator {
             if is_idle || quorum_age > self.leader_lease {
                 return None;
             }
-            index_or_zero(metrics.last_applied)
+            index_of(metrics.last_applied)
         };
         Some(PendingCommit { applied_index, needs_snapshot: self.quorum_needs_snapshot() })
     }
@@ -212,11 +213,7 @@ impl RaftReplicator {
 
         // The leader itself is one of the voters that need no snapshot.
         let ready_count = followers.len() - receiving_count + 1;
-        receiving_count > 0 && ready_count <= self.voter_count() / 2
-    }
-
-    fn voter_count(&self) -> usize {
-        self.members().iter().filter(|member| member.voter).count()
+        receiving_count > 0 && ready_count <= self.voter_ids().len() / 2
     }
 
     /// Gives up leadership if the other voters can form a quorum without this node. They need one,
@@ -229,7 +226,7 @@ impl RaftReplicator {
         let successors = self.successors();
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let is_transferring = *self.transferring.borrow() == own_leader_id(&vote, self.node_id);
-        let others_have_quorum = successors.len() > self.voter_count() / 2;
+        let others_have_quorum = successors.len() > self.voter_ids().len() / 2;
         if !others_have_quorum || is_transferring {
             return;
         }

@@ -202,10 +202,6 @@ impl RaftReplicator {
         Some(comparisons.collect())
     }
 
-    fn voter_ids(&self) -> BTreeSet<NodeId> {
-        self.members().iter().filter(|member| member.voter).map(|member| member.id).collect()
-    }
-
     /// Checks the hashes before a new leader serves. Returns when a quorum was compared, which
     /// usually takes one round trip.
     pub(super) async fn check_hashes_before_serving(&self) {

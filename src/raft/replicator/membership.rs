@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use oarlock_service::replicator::{MemberChange, MemberStatus, ProposeError};
 use oarlock_service::rpc::messages::{KnownMember, MembershipError, NodeId, TransferResult};
-use oarlock_storage::types::{Member, StoredMembership, TypeConfig};
+use oarlock_storage::types::{Member, StoredMembership, TypeConfig, index_of};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -17,7 +17,7 @@ use openraft::metrics::RaftDataMetrics;
 use tokio::time::{Instant, timeout};
 
 use super::transfer::acknowledged_within;
-use super::{RaftReplicator, STOPPING, index_or_zero};
+use super::{RaftReplicator, STOPPING};
 use crate::clock;
 use crate::convert::to_raft_member;
 
@@ -62,6 +62,10 @@ impl RaftReplicator {
         members
     }
 
+    pub(super) fn voter_ids(&self) -> BTreeSet<NodeId> {
+        self.members().iter().filter(|member| member.voter).map(|member| member.id).collect()
+    }
+
     /// Returns the number of entries that a member is missing, if that is known.
     fn lag_entries(&self, metrics: &RaftDataMetrics<TypeConfig>, id: NodeId) -> Option<u64> {
         let is_leader = metrics.replication.is_some();
@@ -70,7 +74,7 @@ impl RaftReplicator {
         }
 
         let matched_index = matched_index(metrics, id)?;
-        Some(index_or_zero(metrics.last_log).saturating_sub(matched_index))
+        Some(index_of(metrics.last_log).saturating_sub(matched_index))
     }
 
     /// Performs a membership change, unless it would endanger the quorum.
@@ -228,7 +232,7 @@ impl RaftReplicator {
     /// still behind or does not respond.
     async fn await_catch_up(&self, id: NodeId) -> ChangeResult {
         let mut metrics = self.raft.data_metrics();
-        let target_index = index_or_zero(metrics.borrow_watched().last_log);
+        let target_index = index_of(metrics.borrow_watched().last_log);
         let started_at = clock::now();
 
         // Only the leader sees a member's progress, so the next leader has to continue the wait.

@@ -39,12 +39,8 @@ impl RaftReplicator {
         to: Option<NodeId>,
         reason: &str,
     ) -> Result<TransferResult, ProposeError> {
-        let other_voters: Vec<NodeId> = self
-            .members()
-            .iter()
-            .filter(|member| member.voter && member.id != self.node_id)
-            .map(|member| member.id)
-            .collect();
+        let mut other_voters = self.voter_ids();
+        other_voters.remove(&self.node_id);
 
         // No node serves until the target takes over, so the target must be responsive.
         let successors = self.successors();

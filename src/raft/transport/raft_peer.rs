@@ -129,8 +129,7 @@ impl RaftPeer for LocalRaft {
     fn member(&self, id: NodeId) -> Option<Member> {
         let metrics_watch = self.raft.server_metrics();
         let metrics = metrics_watch.borrow_watched();
-        let mut members = metrics.membership_config.nodes();
-        members.find(|(member_id, _)| **member_id == id).map(|(_, member)| member.clone())
+        metrics.membership_config.membership().get_node(&id).cloned()
     }
 }
 

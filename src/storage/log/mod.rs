@@ -133,17 +133,6 @@ impl Drop for WriterJoinGuard {
     }
 }
 
-/// Disk and memory usage of the Raft log, for metrics.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LogSizes {
-    /// Number of segments in use, excluding the preallocated spare.
-    pub segments: usize,
-    /// Total size of those segments.
-    pub bytes: u64,
-    /// Approximate memory usage of the entry cache.
-    pub cached_bytes: usize,
-}
-
 impl LogStore {
     /// Recovers the log and starts its writer thread. If durable data is corrupt, fails without
     /// modifying any file. The caller must hold the lock of the data directory.
@@ -219,12 +208,6 @@ impl LogStore {
     pub fn is_empty(&self) -> bool {
         let metadata = self.shared.state().metadata;
         metadata.last.is_none() && metadata.vote.is_none()
-    }
-
-    pub fn sizes(&self) -> LogSizes {
-        let state = self.shared.state();
-        let (segments, bytes) = state.segments;
-        LogSizes { segments, bytes, cached_bytes: state.entry_index.memory_bytes }
     }
 
     /// Returns a function that reads the size of the log on disk. The function does not keep the

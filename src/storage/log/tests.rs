@@ -72,6 +72,25 @@ fn save_vote(store: &LogStore, term: u64) -> io::Result<()> {
     now(store.clone().save_vote(&vote(term)))
 }
 
+/// The disk and memory usage of a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LogSizes {
+    /// Number of segments in use, excluding the preallocated spare.
+    segments: usize,
+    /// Total size of those segments.
+    bytes: u64,
+    /// Approximate memory usage of the entry cache.
+    cached_bytes: usize,
+}
+
+impl LogStore {
+    fn sizes(&self) -> LogSizes {
+        let state = self.shared.state();
+        let (segments, bytes) = state.segments;
+        LogSizes { segments, bytes, cached_bytes: state.entry_index.memory_bytes }
+    }
+}
+
 fn ids(store: &LogStore) -> Vec<LogId> {
     store.entries(.., usize::MAX).unwrap().into_iter().map(|entry| entry.log_id).collect()
 }

@@ -260,9 +260,7 @@ impl StateStore {
             row_count: self.row_count(),
             row_sum: self.row_sum(),
         };
-        let mut bytes = Vec::new();
-        codec::frame(KIND, SEED, &mut bytes, |out| codec::encode_into(&checkpoint, out));
-        bytes
+        codec::encode_framed(KIND, SEED, &checkpoint)
     }
 
     pub(crate) fn row_count(&self) -> u64 {
