@@ -37,7 +37,8 @@ pub fn sha1_hex(data: impl AsRef<[u8]>) -> String {
     hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, data.as_ref()).as_ref())
 }
 
-fn hex(bytes: &[u8]) -> String {
+/// Encodes bytes as lowercase hexadecimal.
+pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());
     for byte in bytes {
         // Writing to a `String` cannot fail.

@@ -11,6 +11,7 @@ use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
+use crate::metrics::seconds;
 use crate::register::MetricDescription;
 
 /// A metric that has at most one series for each lock.
@@ -118,8 +119,4 @@ impl Collector for LockCollector {
             encoder.encode_descriptor(TRUNCATED_NAME, TRUNCATED_HELP, None, MetricType::Gauge)?;
         metric.encode_gauge(&f64::from(*is_truncated))
     }
-}
-
-fn seconds(wall_ms: u64) -> f64 {
-    std::time::Duration::from_millis(wall_ms).as_secs_f64()
 }

@@ -1,11 +1,13 @@
 //! The standard `process_*` metrics, under the names that all Prometheus client libraries use.
 
 use std::fmt::Write as _;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use oarlock_platform::platform;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::date::unix_time;
 
 /// Collects CPU, memory, thread and file descriptor metrics of the current process.
 pub(crate) struct ProcessMetrics {
@@ -15,9 +17,8 @@ pub(crate) struct ProcessMetrics {
 }
 
 impl ProcessMetrics {
-    #[expect(clippy::disallowed_methods, reason = "a date for display")]
     pub(crate) fn started_now() -> Self {
-        Self { started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() }
+        Self { started: unix_time() }
     }
 
     /// Appends the metrics in text format, omitting those that the system does not provide.

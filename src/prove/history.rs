@@ -359,7 +359,7 @@ impl Records {
     }
 
     /// The time from the start of the workload until its last operation returned.
-    pub(crate) fn duration(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         self.operations.iter().map(|operation| operation.returned_at).max().unwrap_or_default()
     }
 

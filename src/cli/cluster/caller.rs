@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::cli::cluster::ci_env;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::flags::parsers::trimmed_value;
+use crate::cli::flags::parsers::variable;
 
 /// Maximum time that looking up the credential's name may delay a request.
 const WHOAMI_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,7 +100,7 @@ fn process_owner(name: &str) -> String {
 
 /// Returns the owner from `OARLOCK_OWNER`.
 pub(crate) fn from_env() -> Option<String> {
-    trimmed_value(&variable("OARLOCK_OWNER")?)
+    variable("OARLOCK_OWNER")
 }
 
 /// Returns a holder name for the interactive user that is the same in every terminal.
@@ -121,11 +121,7 @@ fn sudo_user() -> Option<String> {
     if !rustix::process::getuid().is_root() {
         return None;
     }
-    trimmed_value(&variable("SUDO_USER")?)
-}
-
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok()
+    variable("SUDO_USER")
 }
 
 /// Returns the name of the current user. Variables such as `USER` are unreliable: they name a

@@ -209,7 +209,7 @@ pub(crate) async fn stoppages<'a>(
 }
 
 /// Whether the node that returned this status considers itself the leader.
-fn is_leader(status: &Cluster) -> bool {
+pub(crate) fn is_leader(status: &Cluster) -> bool {
     status.leader_id == Some(status.node_id)
 }
 

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::cli::cluster::probe;
 use crate::cli::flags::duration;
-use crate::cli::flags::parsers::trimmed_value;
+use crate::cli::flags::parsers::{trimmed_value, variable};
 use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_json;
 use crate::cli::output::owners::short_name;
@@ -532,11 +532,6 @@ fn conflict_error(audience_source: &str, token_source: &str) -> CliError {
     CliError::usage(format!(
         "{audience_source} conflicts with {token_source}; set only one of them"
     ))
-}
-
-/// Reads an environment variable. An empty value is treated as unset.
-fn variable(name: &str) -> Option<String> {
-    trimmed_value(&std::env::var(name).ok()?)
 }
 
 /// Returns the name of the environment variable that supplies a token, if any.

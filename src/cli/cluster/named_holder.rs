@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{HOLDER_KEY, HolderLease, Lease, PastGrant};
+use oarlock_client::wire::{HOLDER_KEY, HolderLease, Lease, Metadata, PastGrant};
 use oarlock_client::{Client, ClientError, HolderClient};
 use tokio::time::timeout;
 
@@ -104,7 +104,8 @@ async fn describe_earlier_loss(
 
     // The history is ordered newest first, so the index is also the number of grants since. A
     // holder without an earlier grant has lost nothing.
-    let grants_since = history.grants.iter().position(|grant| is_held_as(grant, holder_name))?;
+    let grants_since =
+        history.grants.iter().position(|grant| has_holder_name(&grant.metadata, holder_name))?;
     let previous_grant = &history.grants[grants_since];
     // There is no cause if the holder released that grant itself.
     let cause = loss_cause(previous_grant)?;
@@ -133,8 +134,9 @@ async fn describe_earlier_loss(
     ))
 }
 
-fn is_held_as(grant: &PastGrant, holder_name: &str) -> bool {
-    grant.metadata.get(HOLDER_KEY).is_some_and(|name| name == holder_name)
+/// Returns true if a lease or a waiter with this metadata belongs to a named holder of this name.
+pub(crate) fn has_holder_name(metadata: &Metadata, holder_name: &str) -> bool {
+    metadata.get(HOLDER_KEY).is_some_and(|name| name == holder_name)
 }
 
 /// Returns how a grant ended if that was one of the [`LOSSES`].

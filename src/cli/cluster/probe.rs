@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty};
@@ -21,6 +22,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -55,10 +57,10 @@ pub(crate) fn local_address(address: &str) -> String {
     }
 }
 
-/// Returns true if the node at this address reports that it is ready.
-pub(crate) async fn is_ready(address: &str, over_tls: bool) -> bool {
-    let response = get(address, "/readyz", over_tls).await;
-    response.is_ok_and(|response| response.status() == StatusCode::OK)
+/// Returns true if the node at this address reports within `time_limit` that it is ready.
+pub(crate) async fn is_ready(address: &str, over_tls: bool, time_limit: Duration) -> bool {
+    let response = timeout(time_limit, get(address, "/readyz", over_tls)).await;
+    matches!(response, Ok(Ok(response)) if response.status() == StatusCode::OK)
 }
 
 /// Sends an unauthenticated `GET`, and returns the response with the start of its body. It uses no

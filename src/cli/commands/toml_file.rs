@@ -1,10 +1,13 @@
 //! Reads the TOML files that people write for `freeze --apply` and `tokens apply`.
 
 use std::ops::Range;
+use std::path::Path;
 
 use oarlock_text::{invisible, text};
 
 use crate::cli::flags::warning::warn;
+use crate::cli::output::error::CliError;
+use crate::cli::output::escape::escape_line;
 
 /// Decodes a file and passes its text to `parse`. Invisible characters are a likely cause of an
 /// error, and are added to it. In a valid file, they cause a warning.
@@ -23,6 +26,11 @@ pub(super) fn read<T>(
             parsed
         }
     }
+}
+
+/// Returns a usage error that names the file.
+pub(crate) fn file_error(path: &Path, reason: &str) -> CliError {
+    CliError::usage(escape_line(&format!("{}: {reason}", path.display())))
 }
 
 pub(super) fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {

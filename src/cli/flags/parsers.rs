@@ -102,6 +102,11 @@ pub(crate) fn trimmed_value(input: &str) -> Option<String> {
     if value.is_empty() { None } else { Some(value.to_owned()) }
 }
 
+/// Reads an environment variable. An empty value is treated as unset.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    trimmed_value(&std::env::var(name).ok()?)
+}
+
 /// Parses a session id.
 pub(crate) fn session_id(input: &str) -> Result<String, String> {
     let id = text::value(input).to_lowercase();

@@ -110,6 +110,11 @@ impl CliError {
         self
     }
 
+    /// Appends advice to the message, after a semicolon.
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        Self { message: format!("{}; {advice}", self.message), ..self }
+    }
+
     /// Replaces the exit code, keeping the type and the outcome of the JSON problem.
     pub(crate) fn with_exit_code(self, exit_code: u8) -> Self {
         Self { exit_code, problem_code: Some(self.exit_code), ..self }

@@ -306,6 +306,11 @@ impl Config {
         )
     }
 
+    /// Returns the entries of `members`, except for the one of this node.
+    pub fn other_members(&self) -> impl Iterator<Item = &MemberConfig> {
+        self.members.iter().filter(|member| member.id != self.node_id)
+    }
+
     /// Returns the hosts of all configured API addresses, and `api_names`.
     pub fn known_names(&self) -> impl Iterator<Item = String> {
         let own_addresses = [&self.api_address, &self.admin_address, &self.advertise_api_address];

@@ -198,8 +198,7 @@ impl AuditRecord {
 }
 
 fn metadata_value(metadata: Option<&Metadata>, key: &str) -> Option<String> {
-    let (_, value) = metadata?.entries().find(|(entry_key, _)| *entry_key == key)?;
-    Some(value.to_owned())
+    metadata?.get(key).map(str::to_owned)
 }
 
 /// The result of a client request, as its audit line reports it.

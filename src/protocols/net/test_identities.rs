@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oarlock_service::Service;
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::credential::Quotas;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};
@@ -49,7 +49,7 @@ impl Identities {
         }];
         let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
         let changed = self.service.change_identities(&self.admin, change).await;
-        assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
+        assert!(matches!(changed, Ok(Ok(_))), "{changed:?}");
     }
 
     async fn token(&self, name: &str, rights: Vec<Permission>) -> (String, Caller) {

@@ -484,7 +484,7 @@ impl Continuation<'_> {
 
         // `oarlock run --on-failure keep` may lift all limits, because a half-migrated database
         // must stay locked.
-        let is_keep = request.metadata.entries().any(|(key, _)| key == KEPT_KEY);
+        let is_keep = request.metadata.get(KEPT_KEY).is_some();
         if is_keep && !limits.is_freeze_or_persistent {
             return true;
         }

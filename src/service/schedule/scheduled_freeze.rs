@@ -289,7 +289,7 @@ impl ScheduledFreeze {
 
     /// Returns the named holder that created the schedule, if any.
     pub(crate) fn holder(&self) -> Option<&str> {
-        self.metadata.entries().find(|(key, _)| *key == HOLDER_KEY).map(|(_, name)| name)
+        self.metadata.get(HOLDER_KEY)
     }
 
     /// Whether both schedules have the same identity, named holder and frozen name, so that this

@@ -22,8 +22,7 @@ use super::{ForwardFailure, acquire, follower_of, leader, leads};
 use crate::Service;
 use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
-use crate::gateway::admin::issuers::IssuerResponse;
-use crate::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
 use crate::identity::auth::identity::{IdentityEdit, JwtEdit};
 use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::identity::auth::permission::{Action, Scope};
@@ -32,8 +31,8 @@ use crate::identity::workload::rejection::Recovery;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
-    CredentialError, IdentitiesRequest, IssuerChange, IssuerRequest, KeySource, ResponseBody,
-    RpcRequest,
+    CredentialError, IdentitiesRequest, IdentityChange, IssuerChange, IssuerRequest, KeySource,
+    ResponseBody, RpcRequest,
 };
 use crate::tests::issuer::{TestKey, URL, claims, conditions, key_set};
 
@@ -99,7 +98,7 @@ impl Fixture {
         let keys = KeySource::Discovery { authorities: Vec::new() };
         let request = IssuerRequest { name: "ci".into(), url: URL.into(), keys, dry_run: false };
         match self.service.put_issuer(&self.admin, request).await {
-            Ok(IssuerResponse::Accepted(change)) => change,
+            Ok(Ok(change)) => change,
             other => panic!("{other:?}"),
         }
     }
@@ -116,7 +115,12 @@ impl Fixture {
         created.expect("the request is answered").map(drop)
     }
 
-    async fn edit(&self, name: &str, right: &str, jwt: JwtEdit) -> IdentitiesResponse {
+    async fn edit(
+        &self,
+        name: &str,
+        right: &str,
+        jwt: JwtEdit,
+    ) -> Result<Vec<IdentityChange>, CredentialError> {
         let rights = Some(vec![right.to_owned()]);
         let edits = vec![IdentityEdit { name: name.into(), rights, quotas: Vec::new(), jwt }];
         let request = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
@@ -482,13 +486,13 @@ async fn credential_needs_issuer_and_own_audience_and_cannot_be_admin() {
         };
         assert!(why.contains(expected), "{why}");
         let edited = fixture.edit("mail", right, JwtEdit::Set(conditions)).await;
-        assert_eq!(edited, IdentitiesResponse::Rejected(CredentialError::Invalid(why)));
+        assert_eq!(edited, Err(CredentialError::Invalid(why)));
     }
     let promoted = fixture.edit("shop", "admin", JwtEdit::Keep).await;
-    assert!(matches!(promoted, IdentitiesResponse::Rejected(CredentialError::Invalid(_))));
+    assert!(matches!(promoted, Err(CredentialError::Invalid(_))));
     let removed = fixture.service.remove_issuer(&fixture.admin, "ci").await;
     let in_use = CredentialError::IssuerInUse(vec!["oidc-shop".into()]);
-    assert_eq!(removed, Ok(IssuerResponse::Rejected(in_use)));
+    assert_eq!(removed, Ok(Err(in_use)));
 }
 
 #[tokio::test(start_paused = true)]

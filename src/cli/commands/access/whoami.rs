@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use oarlock_client::wire::{ResourceUsage, WhoAmI, Workload};
-use oarlock_service::identity::auth::permission::{Action, Permission};
+use oarlock_service::identity::auth::permission::{Action, Permission, parse_permissions};
 use serde::Serialize;
 
 use crate::cli::CliError;
@@ -57,8 +57,7 @@ fn text(WhoAmIReport { credential, holder }: &WhoAmIReport) -> String {
 
     // An older node reports neither permissions nor usage, and the table would wrongly say "no" to
     // every action.
-    let permissions: Vec<Permission> =
-        credential.rights.iter().filter_map(|right| right.parse().ok()).collect();
+    let permissions = parse_permissions(&credential.rights);
     if permissions.is_empty() {
         return text;
     }

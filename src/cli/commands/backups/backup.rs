@@ -146,12 +146,10 @@ async fn request_backup(client: &Client) -> Result<Download, CliError> {
     if !error.is_no_response() {
         return Err(error);
     }
-    let message = format!(
-        "{}; if the quorum is lost permanently, restore a new cluster from the data directory of a \
+    Err(error.with_advice(
+        "if the quorum is lost permanently, restore a new cluster from the data directory of a \
          surviving node (see `oarlock restore --help`)",
-        error.message
-    );
-    Err(error.with_message(message))
+    ))
 }
 
 /// Reports a stored backup to the cluster's monitoring. The backup is usable either way, and a node

@@ -9,7 +9,9 @@ use oarlock_client::wire::{Cluster, Level, Member, Stoppage};
 use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 
-use crate::cli::cluster::diagnosis::{DNS_ADVICE, NODE_DEADLINE, ProbeError, query_all, stoppages};
+use crate::cli::cluster::diagnosis::{
+    DNS_ADVICE, NODE_DEADLINE, ProbeError, is_leader, query_all, stoppages,
+};
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::cluster_admin::member_table;
@@ -210,8 +212,7 @@ async fn silent_members(
 
 /// Orders views by how current they are: the leader's, then those of other ready nodes.
 fn rank(view: &Cluster) -> (bool, bool) {
-    let is_ready_leader = view.ready && view.leader_id == Some(view.node_id);
-    (view.ready, is_ready_leader)
+    (view.ready, view.ready && is_leader(view))
 }
 
 /// Returns whether any responding node is in contact with a leader that has a quorum, or `None` if

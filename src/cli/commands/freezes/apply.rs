@@ -20,7 +20,7 @@ use crate::cli::commands::freezes::pacing::paced;
 use crate::cli::commands::freezes::preflight;
 use crate::cli::commands::freezes::schedule::describe_first_window;
 use crate::cli::commands::freezes::scope::warn_of_missing_slash;
-use crate::cli::output::escape::escape_line;
+use crate::cli::commands::toml_file::file_error;
 
 /// The changes that the command made, or would make in a dry run.
 #[derive(Serialize)]
@@ -140,10 +140,6 @@ pub(super) async fn apply(
     }
     warn_of_missing_slash(&client, &names).await;
     Ok(())
-}
-
-fn file_error(path: &Path, reason: &str) -> CliError {
-    CliError::usage(escape_line(&format!("{}: {reason}", path.display())))
 }
 
 /// Returns the scheduled and active freezes that an earlier version of the file created, each as

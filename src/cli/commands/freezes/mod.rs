@@ -230,8 +230,7 @@ fn with_selection_advice(error: ClientError) -> CliError {
         }
         Some(_) | None => return error,
     };
-    let message = format!("{}; {advice}", error.message);
-    error.with_message(message)
+    error.with_advice(advice)
 }
 
 /// Returns the id of the lease with which a named holder freezes `name`.

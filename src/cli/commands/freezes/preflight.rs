@@ -7,7 +7,7 @@
 use oarlock_client::wire::{Usage, WhoAmI};
 use oarlock_client::{Client, ClientError};
 use oarlock_service::identity::accounts::Resource;
-use oarlock_service::identity::auth::permission::{Action, Permission, Scope, allow};
+use oarlock_service::identity::auth::permission::{Action, Scope, allow, parse_permissions};
 
 use crate::cli::CliError;
 use crate::cli::commands::freezes::file::FileEntry;
@@ -60,8 +60,7 @@ fn check_permissions(caller: &WhoAmI, scopes: &[(&String, &String)]) -> Result<(
         return Ok(());
     }
 
-    let permissions: Vec<Permission> =
-        caller.rights.iter().filter_map(|permission| permission.parse().ok()).collect();
+    let permissions = parse_permissions(&caller.rights);
     let mut denied_scopes = Vec::new();
     for &(holder, name) in scopes {
         // A freeze of `/` covers all locks, which a permission expresses as the empty prefix.

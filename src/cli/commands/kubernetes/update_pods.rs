@@ -19,7 +19,7 @@ use std::time::Duration;
 use clap::Args;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::cli::cluster::probe;
 use crate::cli::commands::kubernetes::api_client::{
@@ -134,9 +134,7 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
     // The step relies on the pods that Kubernetes reports as ready, but it reports those of a dead
     // host as ready for almost a minute.
     for pod in pods.iter().filter(|pod| pod.is_ready) {
-        let probe = probe::is_ready(&pod.address, pod.uses_tls);
-        let is_ready = timeout(READY_TIMEOUT, probe).await.unwrap_or(false);
-        if !is_ready {
+        if !probe::is_ready(&pod.address, pod.uses_tls, READY_TIMEOUT).await {
             return Ok(UpdateStep::Wait(format!("{} is not ready at {}", pod.name, pod.address)));
         }
     }

@@ -309,11 +309,10 @@ fn check_history(
     report::write(report_dir, &header, records).map_err(CliError::usage)?;
 
     let (label, reason) = outcome(&verdict, cleanup_error);
-    let duration = records.operations.iter().map(|operation| operation.returned_at).max();
     Ok(Summary {
         verdict: label,
         why: reason,
-        seconds: duration.unwrap_or_default().as_secs_f64(),
+        seconds: records.duration().as_secs_f64(),
         calls: records.operations.len(),
         unknown: records.unknown(),
         grants: records.grants(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{
-    HOLDER_KEY, HolderReleased, Lock, Metadata, NamedHolder, ReleasedLock, TtlMs, who,
+    HOLDER_KEY, HolderReleased, Lock, NamedHolder, ReleasedLock, TtlMs, who,
 };
 use oarlock_client::{Client, ClientError};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use crate::cli::CliError;
 use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::cluster::named_holder::has_holder_name;
 use crate::cli::commands::locks::acquire::describe_grant;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
@@ -328,10 +329,6 @@ pub(super) async fn show_released(
     }
 
     globals.show(result, |_| text);
-}
-
-fn has_holder_name(metadata: &Metadata, holder_name: &str) -> bool {
-    metadata.get(HOLDER_KEY).is_some_and(|name| name == holder_name)
 }
 
 /// Describes the first holder of a lock and one waiter, each with the command that removes it.

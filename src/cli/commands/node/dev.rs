@@ -301,7 +301,7 @@ async fn wait_ready(nodes: &mut [Node]) -> Result<(), CliError> {
 
 async fn is_ready(address: &str) -> bool {
     let uses_tls = false;
-    timeout(Duration::from_secs(2), probe::is_ready(address, uses_tls)).await.unwrap_or(false)
+    probe::is_ready(address, uses_tls, Duration::from_secs(2)).await
 }
 
 fn last_lines(log_file: &Path) -> String {

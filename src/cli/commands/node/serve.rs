@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::cli::commands::node::log_filter::with_current_targets;
-use crate::cli::flags::parsers::trimmed_value;
+use crate::cli::flags::parsers::{trimmed_value, variable};
 use crate::cli::output::escape::{escape_json, escape_text};
 use crate::cli::output::stderr::EscapedLog;
 use crate::cli::{CliError, stop_signal};
@@ -227,11 +227,10 @@ async fn stop_when_stdin_closes(stop: CancellationToken) {
 
 /// Returns the join token from the flag or the environment. An empty value is treated as unset.
 fn join_token(flag: Option<String>) -> Option<String> {
-    let token = match flag {
-        Some(token) => token,
-        None => std::env::var("OARLOCK_JOIN_TOKEN").ok()?,
-    };
-    trimmed_value(&token)
+    match flag {
+        Some(token) => trimmed_value(&token),
+        None => variable("OARLOCK_JOIN_TOKEN"),
+    }
 }
 
 /// A fault injection build refuses to start unless `OARLOCK_PROOF` is set.

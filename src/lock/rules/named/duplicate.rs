@@ -332,8 +332,8 @@ impl Lease {
     /// Returns the metadata after a duplicate. A user who extends a reservation does not need to
     /// restate its reason.
     fn metadata_after(&self, request: &Acquire) -> Metadata {
-        let keeps_reason =
-            request.holder_ttl() == NewHolderTtl::Exempt && reason_in(&request.metadata).is_none();
+        let keeps_reason = request.holder_ttl() == NewHolderTtl::Exempt
+            && request.metadata.get("reason").is_none();
 
         // The old reason is dropped if it does not fit into the new metadata.
         if keeps_reason
@@ -347,15 +347,11 @@ impl Lease {
 
     /// The entry `reason` of its metadata.
     pub(crate) fn reason(&self) -> Option<&str> {
-        reason_in(&self.metadata)
+        self.metadata.get("reason")
     }
 }
 
 /// Returns the options that affect a request while it waits.
 fn queueing_options(options: &AcquireOptions) -> AcquireOptions {
     AcquireOptions { max_hold: None, min_hold: None, ..options.clone() }
-}
-
-fn reason_in(metadata: &Metadata) -> Option<&str> {
-    metadata.entries().find(|(key, _)| *key == "reason").map(|(_, text)| text)
 }

@@ -51,7 +51,7 @@ impl Metadata {
     }
 
     /// Returns the value of an entry.
-    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+    pub fn get(&self, key: &str) -> Option<&str> {
         self.entries().find(|(other, _)| *other == key).map(|(_, value)| value)
     }
 

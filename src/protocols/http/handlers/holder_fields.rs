@@ -15,7 +15,7 @@ use oarlock_service::access::caller::Caller;
 use crate::http::app::App;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::name;
-use crate::http::wire::translate::{self, IDENTITY_KEY};
+use crate::http::wire::translate::IDENTITY_KEY;
 
 /// The request fields for a lease's owner and lifetime, whose meaning depends on whether the
 /// request specifies a named holder.
@@ -229,13 +229,12 @@ pub(crate) fn with_holder_metadata(
 /// Whether a lease with this metadata belongs to the holder, and not to another identity that uses
 /// the same name.
 pub(crate) fn belongs_to(metadata: &Metadata, holder: &HolderId) -> bool {
-    has_name_of(metadata, holder)
-        && translate::metadata_value(metadata, IDENTITY_KEY) == identity_mark(holder)
+    has_name_of(metadata, holder) && metadata.get(IDENTITY_KEY) == identity_mark(holder).as_deref()
 }
 
 /// Whether a lease with this metadata belongs to any holder with the same name.
 pub(crate) fn has_name_of(metadata: &Metadata, holder: &HolderId) -> bool {
-    translate::metadata_value(metadata, HOLDER_KEY).as_deref() == Some(holder.name.as_str())
+    metadata.get(HOLDER_KEY) == Some(holder.name.as_str())
 }
 
 fn identity_mark(holder: &HolderId) -> Option<String> {

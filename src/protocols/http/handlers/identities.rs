@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_service::access::usage::report::ResourceUsage;
-use oarlock_service::gateway::admin::tokens::IdentitiesResponse;
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};
 use oarlock_service::identity::auth::permission::{Action, Permission};
@@ -89,11 +88,7 @@ pub(crate) async fn change(mut request: ApiRequest) -> Result<Response, ApiError
 
     let wire::IdentitiesRequest { remove, prune, dry_run, planned_issuers, .. } = params;
     let change = IdentitiesRequest { edits, remove, prune, dry_run, planned_issuers };
-    let decision = request.app.service.change_identities(&request.app.request, change).await?;
-    let changes = match decision {
-        IdentitiesResponse::Accepted(changes) => changes,
-        IdentitiesResponse::Rejected(error) => return Err(error.into()),
-    };
+    let changes = request.app.service.change_identities(&request.app.request, change).await??;
 
     if let Some(change) = changes.iter().find(|change| Some(change.name.as_str()) == own_name) {
         response.warnings.extend(lockout_warning(change, own_edit.as_ref()));

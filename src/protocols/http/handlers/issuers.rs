@@ -4,9 +4,8 @@ use std::path::Path;
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_service::gateway::admin::issuers::IssuerResponse;
 use oarlock_service::identity::workload::issuer::validate_url;
-use oarlock_service::rpc::messages::{IssuerRequest, KeySource};
+use oarlock_service::rpc::messages::{IssuerChange, IssuerRequest, KeySource};
 
 use super::identities::action_of;
 use super::tokens::check_name;
@@ -62,21 +61,12 @@ pub(crate) async fn put(mut request: ApiRequest) -> Result<Response, ApiError> {
     // because it compares the URL with the stored one.
     let warnings = request.app.service.warnings_for_issuer_url(&name, &url);
     let issuer = IssuerRequest { name: name.clone(), url, keys, dry_run };
-    let decision = request.app.service.put_issuer(&request.app.request, issuer).await?;
-    respond(name, decision, warnings)
+    let change = request.app.service.put_issuer(&request.app.request, issuer).await??;
+    Ok(respond(name, change, warnings))
 }
 
 /// Builds the response to a change of the issuer `name`. Its action is `none` if nothing changed.
-fn respond(
-    name: String,
-    decision: IssuerResponse,
-    warnings: Vec<String>,
-) -> Result<Response, ApiError> {
-    let change = match decision {
-        IssuerResponse::Accepted(change) => change,
-        IssuerResponse::Rejected(error) => return Err(error.into()),
-    };
-
+fn respond(name: String, change: IssuerChange, warnings: Vec<String>) -> Response {
     let mut response = wire::IssuerChanged::default();
     change.kind.map_or("none", action_of).clone_into(&mut response.action);
     response.details = change.details;
@@ -88,7 +78,7 @@ fn respond(
     }
 
     response.name = name;
-    Ok(json_response(&response))
+    json_response(&response)
 }
 
 /// Returns the certificates of a PEM text in DER format.
@@ -108,10 +98,11 @@ pub(crate) async fn remove(mut request: ApiRequest) -> Result<Response, ApiError
     check_name(&name)?;
     request.expect_empty().await?;
 
-    match request.app.service.remove_issuer(&request.app.request, &name).await? {
-        // A removal changes nothing only if the issuer does not exist.
-        IssuerResponse::Accepted(change) if change.kind.is_none() => Err(problems::ISSUER_UNKNOWN
-            .error(format!("there is no issuer `{name}`; `oarlock issuers list` shows them"))),
-        decision => respond(name, decision, Vec::new()),
+    let change = request.app.service.remove_issuer(&request.app.request, &name).await??;
+    // A removal changes nothing only if the issuer does not exist.
+    if change.kind.is_none() {
+        return Err(problems::ISSUER_UNKNOWN
+            .error(format!("there is no issuer `{name}`; `oarlock issuers list` shows them")));
     }
+    Ok(respond(name, change, Vec::new()))
 }

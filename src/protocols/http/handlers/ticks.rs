@@ -7,8 +7,8 @@ use oarlock_core::outcome::{Contention, EndReason, TickRun};
 use oarlock_core::time::{LeaseTime, MinHold, Period};
 
 use crate::http::app::App;
+use crate::http::wire::contention;
 use crate::http::wire::error::ApiError;
-use crate::http::wire::{contention, translate};
 
 /// Makes an acquire the start of a scheduled job, which runs only once per tick of its period.
 ///
@@ -109,7 +109,7 @@ impl ScheduledJob {
     async fn is_in_cooldown(&self, app: &App, remaining_ms: u64) -> bool {
         let Some(grant) = app.service.latest_grant(&self.name).await else { return false };
         let run = app.service.last_tick(&self.name);
-        let is_marked = translate::metadata_value(&grant.metadata, ONCE_KEY).is_some();
+        let is_marked = grant.metadata.get(ONCE_KEY).is_some();
         if is_marked || run.is_some_and(|run| run.token == grant.token) {
             return true;
         }

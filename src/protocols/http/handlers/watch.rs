@@ -84,15 +84,15 @@ impl<'a> TimedEvent<'a> {
         let mut background = false;
         let mut result = None;
         if let Some(metadata) = metadata {
-            holder = translate::metadata_value(metadata, HOLDER_KEY);
-            background = translate::metadata_value(metadata, BACKGROUND_KEY).is_some();
+            holder = metadata.get(HOLDER_KEY).map(str::to_owned);
+            background = metadata.get(BACKGROUND_KEY).is_some();
 
             // The persistent lease of a named holder stores the result of a failed command, but its
             // work goes on. The result is shown only once the lease ends, or is kept after the
             // failure.
             let has_ended = matches!(event.kind, EventKind::Ended { .. });
-            if has_ended || translate::metadata_value(metadata, KEPT_KEY).is_some() {
-                result = translate::metadata_value(metadata, RESULT_KEY);
+            if has_ended || metadata.get(KEPT_KEY).is_some() {
+                result = metadata.get(RESULT_KEY).map(str::to_owned);
             }
         }
         let at = rfc3339(event.wall_ms);
@@ -286,7 +286,7 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
         EventKind::Granted { grant, .. } if is_freeze => WatchEvent {
             token: Some(grant.token.0),
             owner: Some(translate::who(&grant.owner, &grant.metadata)),
-            reason: translate::metadata_value(&grant.metadata, "reason"),
+            reason: grant.metadata.get("reason").map(str::to_owned),
             ..of_kind("frozen")
         },
         EventKind::Granted { grant, was_queued, .. } => {
@@ -329,10 +329,10 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
 
 /// Adds the details of a lock's grant to `base`, which has the fields common to all events.
 fn granted_event(grant: &Grant, was_queued: bool, base: WatchEvent) -> WatchEvent {
-    let override_reason = translate::metadata_value(&grant.metadata, OVERRIDE);
+    let override_reason = grant.metadata.get(OVERRIDE).map(str::to_owned);
     let label = if override_reason.is_some() {
         Some("override")
-    } else if was_queued && translate::metadata_value(&grant.metadata, BACKGROUND_KEY).is_some() {
+    } else if was_queued && grant.metadata.get(BACKGROUND_KEY).is_some() {
         Some("background")
     } else {
         None
@@ -352,9 +352,7 @@ fn granted_event(grant: &Grant, was_queued: bool, base: WatchEvent) -> WatchEven
 /// The event for a change of a lease whose grant continues.
 fn notice_event(notice: &Notice, of_kind: impl Fn(&str) -> WatchEvent) -> WatchEvent {
     let (kind, reason) = match notice.kind {
-        NoticeKind::Edited { .. } => {
-            ("changed", translate::metadata_value(&notice.metadata, "reason"))
-        }
+        NoticeKind::Edited { .. } => ("changed", notice.metadata.get("reason").map(str::to_owned)),
         NoticeKind::CommandExpired => ("command-expired", None),
     };
     let owner = Some(translate::who(&notice.owner, &notice.metadata));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use oarlock_service::access::PresentedCredential;
-use oarlock_service::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::credential::Quotas;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};
@@ -90,7 +90,7 @@ impl Node {
             vec![IdentityEdit { name: name.to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
         let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
         let changed = self.service.change_identities(&self.request_of(admin), change).await;
-        assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
+        assert!(matches!(changed, Ok(Ok(_))), "{changed:?}");
     }
 
     fn request_of(&self, token: &str) -> RequestContext {

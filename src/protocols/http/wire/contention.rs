@@ -139,8 +139,7 @@ fn describe_obstacles(
 /// Whether a failure report has kept this grant. Earlier clients set [`KEPT_KEY`] themselves,
 /// and need the name of a holder to release the lock.
 pub(crate) fn is_kept(holder: &Holder) -> bool {
-    let has_key = |wanted| holder.metadata.entries().any(|(key, _)| key == wanted);
-    has_key(KEPT_KEY) && has_key(RESULT_KEY)
+    holder.metadata.get(KEPT_KEY).is_some() && holder.metadata.get(RESULT_KEY).is_some()
 }
 
 /// Says that a lock was kept after a failure and how to release it, as a sentence fragment.
@@ -210,11 +209,10 @@ fn describe_holders(contention: &Contention, now: LeaseTime, is_reserved: bool) 
         count => format!(" and {count} more"),
     };
 
-    let reason = reason_suffix(translate::metadata_value(&holder.metadata, "reason").as_deref());
-    let link = translate::metadata_value(&holder.metadata, "job")
-        .or_else(|| translate::metadata_value(&holder.metadata, "url"));
+    let reason = reason_suffix(holder.metadata.get("reason"));
+    let link = holder.metadata.get("job").or_else(|| holder.metadata.get("url"));
     // Omit the job link if the owner already contains it.
-    let job = match link.as_deref().map(truncated) {
+    let job = match link.map(truncated) {
         Some(link) if !owner.contains(&link) => format!(" {link}"),
         Some(_) | None => String::new(),
     };

@@ -33,7 +33,7 @@ pub(crate) struct WithHolder<T> {
 
 impl<T> WithHolder<T> {
     pub(crate) fn new(body: T, grant: &Grant) -> Self {
-        Self { body, holder: metadata_value(&grant.metadata, wire::HOLDER_KEY) }
+        Self { body, holder: grant.metadata.get(wire::HOLDER_KEY).map(str::to_owned) }
     }
 }
 
@@ -112,11 +112,6 @@ pub(crate) fn holder(holder: &Holder, now: LeaseTime) -> wire::Holder {
         in_session: holder.in_session,
         metadata: metadata(&holder.metadata),
     }
-}
-
-/// Looks up a metadata value.
-pub(crate) fn metadata_value(metadata: &Metadata, key: &str) -> Option<String> {
-    metadata.entries().find(|(name, _)| *name == key).map(|(_, text)| text.to_owned())
 }
 
 pub(crate) fn freeze(freeze: &Freeze, now: LeaseTime) -> wire::Freeze {
@@ -292,9 +287,9 @@ fn reason_of(grant: &PastGrant) -> Option<String> {
     }
 
     // A report that keeps the lock does not end the grant, and has its reason in the metadata.
-    metadata_value(&grant.metadata, RESULT_KEY)?;
-    metadata_value(&grant.metadata, KEPT_KEY)?;
-    metadata_value(&grant.metadata, "reason")
+    grant.metadata.get(RESULT_KEY)?;
+    grant.metadata.get(KEPT_KEY)?;
+    grant.metadata.get("reason").map(str::to_owned)
 }
 
 pub(crate) fn remaining(deadline: Option<LeaseTime>, now: LeaseTime) -> Option<u64> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use oarlock_service::Service;
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::credential::Quotas;
 use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};
@@ -104,7 +104,7 @@ async fn client_beyond_connection_quota_can_renew_but_not_subscribe() {
         vec![IdentityEdit { name: "team".to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
     let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
     let changed = service.change_identities(&RequestContext::new(admin), change).await;
-    assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
+    assert!(matches!(changed, Ok(Ok(_))), "{changed:?}");
     let address = listen(&service, 100).await;
     let mut subscriber = Client::connect(address).await;
     subscriber.send(&format!("auth {team}\r\nset job me px 30000\r\nsubscribe news\r\n"), 8).await;

@@ -13,14 +13,6 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{CredentialError, CredentialRequest, IssuerChange, IssuerRequest};
 use crate::rpc::typed;
 
-/// The leader's decision on a request to change an issuer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum IssuerResponse {
-    /// What has changed or, in a dry run, would change.
-    Accepted(IssuerChange),
-    Rejected(CredentialError),
-}
-
 /// The state of an issuer whose keys come from discovery, for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFreshness {
@@ -38,12 +30,13 @@ impl Service {
         let _ = self.leader.key_refresh.https_get.set(https_get);
     }
 
-    /// Adds an issuer, or replaces its settings and keys.
+    /// Adds an issuer, or replaces its settings and keys. Returns what has changed or, in a dry
+    /// run, would change.
     pub async fn put_issuer(
         &self,
         context: &RequestContext,
         request: IssuerRequest,
-    ) -> Result<IssuerResponse, ServiceError> {
+    ) -> Result<Result<IssuerChange, CredentialError>, ServiceError> {
         self.change_issuer(context, CredentialRequest::PutIssuer(Box::new(request))).await
     }
 
@@ -52,7 +45,7 @@ impl Service {
         &self,
         context: &RequestContext,
         name: &str,
-    ) -> Result<IssuerResponse, ServiceError> {
+    ) -> Result<Result<IssuerChange, CredentialError>, ServiceError> {
         self.change_issuer(context, CredentialRequest::RemoveIssuer(name.to_owned())).await
     }
 
@@ -60,16 +53,13 @@ impl Service {
         &self,
         context: &RequestContext,
         request: CredentialRequest,
-    ) -> Result<IssuerResponse, ServiceError> {
+    ) -> Result<Result<IssuerChange, CredentialError>, ServiceError> {
         let decision = self.send(context, typed::issuer(request)).await?.body;
 
         // The client expects its next request to this node to see the change.
         self.catch_up().await;
 
-        match decision {
-            Ok(change) => Ok(IssuerResponse::Accepted(change)),
-            Err(error) => Ok(IssuerResponse::Rejected(error)),
-        }
+        Ok(decision)
     }
 
     /// Returns the issuers in the local state by name.

@@ -29,14 +29,6 @@ pub const TTL_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
 /// Minimum TTL of a credential.
 pub const TTL_MS_MIN: u64 = 1_000;
 
-/// The leader's decision on a request to change identities.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum IdentitiesResponse {
-    /// What has changed or, in a dry run, would change.
-    Accepted(Vec<IdentityChange>),
-    Rejected(CredentialError),
-}
-
 /// The parameters with which an administrator creates a credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCredential {
@@ -61,20 +53,21 @@ pub enum CredentialKind {
 }
 
 impl Service {
-    /// Changes or removes identities, together with all their credentials.
+    /// Changes or removes identities, together with all their credentials. Returns what has changed
+    /// or, in a dry run, would change.
     pub async fn change_identities(
         &self,
         context: &RequestContext,
         request: IdentitiesRequest,
-    ) -> Result<IdentitiesResponse, ServiceError> {
+    ) -> Result<Result<Vec<IdentityChange>, CredentialError>, ServiceError> {
         let is_dry_run = request.dry_run;
         let edits = if is_dry_run { Vec::new() } else { request.edits.clone() };
         let changes = match self.send(context, typed::identities(request)).await?.body {
             Ok(changes) => changes,
-            Err(error) => return Ok(IdentitiesResponse::Rejected(error)),
+            Err(error) => return Ok(Err(error)),
         };
         if is_dry_run {
-            return Ok(IdentitiesResponse::Accepted(changes));
+            return Ok(Ok(changes));
         }
 
         // The client expects its next request to this node to see the change. Only the response
@@ -84,7 +77,7 @@ impl Service {
         wait_until_applied(|| self.has_applied_edits(&edits) && self.has_removed(&removed_names))
             .await;
 
-        Ok(IdentitiesResponse::Accepted(changes))
+        Ok(Ok(changes))
     }
 
     /// Whether the local state contains these edits. The leader writes the identity records last,

@@ -237,7 +237,7 @@ impl Service {
             if !was_voluntary {
                 return false;
             }
-            has_named_holder |= grant.metadata.entries().any(|(key, _)| key == HOLDER_KEY);
+            has_named_holder |= grant.metadata.get(HOLDER_KEY).is_some();
         }
 
         // A release by holder name also starts a lock-delay if a command was running, but the

@@ -1,10 +1,9 @@
 //! Credentials: an identity with its authentication method, permissions and quotas. Each is stored
 //! as a replicated system record, so that all nodes make the same decisions.
 
-use std::fmt::Write as _;
-
 use oarlock_core::limits::VALUES_PER_QUOTA_LOCK;
 use oarlock_core::time::LeaseTime;
+use oarlock_crypto::hex;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::accounts::Resource;
@@ -298,16 +297,6 @@ impl Credential {
             jwt_extension_ms: record.jwt_extension_ms.unwrap_or(0),
         })
     }
-}
-
-/// Encodes bytes as lowercase hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    let mut digits = String::new();
-    for byte in bytes {
-        // Cannot fail: the destination is a string.
-        let _ = write!(digits, "{byte:02x}");
-    }
-    digits
 }
 
 /// Decodes pairs of hexadecimal digits into bytes. Returns `None` if a pair is invalid or

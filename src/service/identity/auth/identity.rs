@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::identity::accounts::Resource;
 use crate::identity::auth::credential::{AuthMethod, Credential, Quotas};
 use crate::identity::auth::jwt_conditions::JwtConditions;
-use crate::identity::auth::permission::Permission;
+use crate::identity::auth::permission::parse_permissions;
 
 /// Key prefix of identity records. Like all records under `keep/`, they survive a restore.
 pub(crate) const RECORDS: &str = "keep/identity/";
@@ -167,11 +167,6 @@ impl IdentitySettings {
 /// Returns the key of the record with an identity's settings.
 pub(crate) fn key_of(name: &str) -> String {
     format!("{RECORDS}{name}")
-}
-
-/// Parses permissions that the gateway has already validated.
-fn parse_permissions(rights: &[String]) -> Vec<Permission> {
-    rights.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
 #[cfg(test)]

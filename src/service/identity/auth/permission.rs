@@ -190,6 +190,11 @@ pub fn allow(permissions: &[Permission], action: Action, scope: Scope<'_>) -> bo
     })
 }
 
+/// Parses permissions, and skips those that this release does not know.
+pub fn parse_permissions(rights: &[String]) -> Vec<Permission> {
+    rights.iter().filter_map(|right| right.parse().ok()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,10 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
-use oarlock_crypto::sha256;
+use oarlock_crypto::{hex, sha256};
 use serde::{Deserialize, Serialize};
 
-use crate::identity::auth::credential::hex;
 use crate::identity::workload::CONTINUATION_MS;
 use crate::identity::workload::keys::{KEYS_MAX, PublicKey};
 

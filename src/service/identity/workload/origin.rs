@@ -74,12 +74,12 @@ impl Run {
 
     /// Returns the run that is recorded in the metadata of a lease, if any.
     fn of_metadata(metadata: &Metadata) -> Option<Self> {
-        if let Some(uid) = value_of(metadata, POD_UID_KEY) {
+        if let Some(uid) = metadata.get(POD_UID_KEY) {
             return Some(Self::Pod(uid.to_owned()));
         }
 
         // The text is that of `describe_run`, such as `run 17 attempt 1` or `pipeline 3 job 12`.
-        let mut words = value_of(metadata, RUN_KEY)?.split(' ');
+        let mut words = metadata.get(RUN_KEY)?.split(' ');
         let kind = words.next()?;
         let id = words.next()?;
         match kind {
@@ -112,12 +112,12 @@ impl Origin {
 
     /// The `sub` claim.
     pub(crate) fn subject(&self) -> Option<&str> {
-        value_of(&self.metadata, SUBJECT_KEY)
+        self.metadata.get(SUBJECT_KEY)
     }
 
     /// The run as users see it, such as `pipeline 3 job 12`.
     pub(crate) fn run_text(&self) -> Option<&str> {
-        value_of(&self.metadata, RUN_KEY)
+        self.metadata.get(RUN_KEY)
     }
 
     /// Returns the metadata of a lease that has no other entries.
@@ -141,7 +141,7 @@ impl Origin {
     /// tells apart the runs of different issuers, whose ids can be equal.
     pub(crate) fn is_in_metadata(&self, metadata: &Metadata) -> bool {
         self.subject().is_some()
-            && self.subject() == value_of(metadata, SUBJECT_KEY)
+            && self.subject() == metadata.get(SUBJECT_KEY)
             && self.is_run_of(metadata)
     }
 
@@ -188,7 +188,7 @@ impl Origin {
 
 /// Whether this metadata has the UID of a pod.
 pub(crate) fn has_pod_uid(metadata: &Metadata) -> bool {
-    value_of(metadata, POD_UID_KEY).is_some()
+    metadata.get(POD_UID_KEY).is_some()
 }
 
 /// Returns the metadata as a node of release 0.3.0 records it.
@@ -226,10 +226,6 @@ fn claim_text(payload: &Value, claim: &str) -> Option<String> {
 
 fn nonempty_claim_text(payload: &Value, claim: &str) -> Option<String> {
     claim_text(payload, claim).filter(|text| !text.is_empty())
-}
-
-fn value_of<'a>(metadata: &'a Metadata, key: &str) -> Option<&'a str> {
-    metadata.entries().find(|(entry_key, _)| *entry_key == key).map(|(_, value)| value)
 }
 
 /// Removes control characters from a claim, and truncates it.

@@ -50,7 +50,7 @@ impl LeaderService {
                 self.exclusively(self.remove_issuer(&name)).await?
             }
         };
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Tokens(response) })
+        Ok(self.response(ResponseBody::Tokens(response)))
     }
 
     /// Runs one change of credentials or issuers at a time, on a state that includes every

@@ -3,9 +3,10 @@
 use std::fmt;
 
 use oarlock_core::time::LeaseTime;
+use oarlock_crypto::hex;
 
 use crate::identity::auth::access_token::{Hash, same};
-use crate::identity::auth::credential::{hash_of, hex};
+use crate::identity::auth::credential::hash_of;
 use crate::rpc::messages::{JoinToken, JoinTokenError};
 
 /// An invitation, stored under the id of the new member.

@@ -78,7 +78,7 @@ impl LeaderService {
         let guard = self.membership_mutex.try_lock();
         if guard.is_err() && !matches!(request, MembershipRequest::Invite { .. }) {
             let busy = ResponseBody::Members(MembershipResponse::Rejected(MembershipError::Busy));
-            return Ok(RpcResponse { now: self.replicator.lease_now(), body: busy });
+            return Ok(self.response(busy));
         }
 
         // A join request may report the new address of a member. Start to use that address before
@@ -107,7 +107,7 @@ impl LeaderService {
                 self.remove_member(old, MemberChange::Replace { old, new }).await?
             }
         };
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Members(response) })
+        Ok(self.response(ResponseBody::Members(response)))
     }
 
     /// Returns the number of valid or used join tokens, and their limit.

@@ -139,8 +139,5 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
 }
 
 fn partial_failure(error: ClientError) -> CliError {
-    let error = CliError::from(error);
-    let message =
-        format!("{}; the offboarding is incomplete, so run the command again", error.message);
-    error.with_message(message)
+    CliError::from(error).with_advice("the offboarding is incomplete, so run the command again")
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_client::wire::WhoAmI;
 use oarlock_client::{Client, ClientError};
 use oarlock_service::identity::auth::permission::{
-    self, Action, Permission, SHARED_PREFIXES, allow,
+    self, Action, Permission, SHARED_PREFIXES, allow, parse_permissions,
 };
 use oarlock_text::name_validation;
 
@@ -186,11 +186,6 @@ impl Scope {
         let is_wider = self.0.iter().any(|prefix| prefix.starts_with(&permission.prefix));
         self.contains(permission) || (is_wider && permission.verb == Action::Acquire)
     }
-}
-
-/// Parses permissions, and skips those that this release does not know.
-fn parse_permissions(rights: &[String]) -> Vec<Permission> {
-    rights.iter().filter_map(|right| right.parse().ok()).collect()
 }
 
 #[cfg(test)]

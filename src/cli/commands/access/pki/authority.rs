@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use oarlock_service::identity::auth::credential::hex;
+use oarlock_crypto::hex;
 use oarlock_tls::name::issuer_in;
 use oarlock_tls::pem::{certificates, private_key};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use oarlock_service::identity::auth::credential::{bytes_of, hex, is_name};
+use oarlock_crypto::hex;
+use oarlock_service::identity::auth::credential::{bytes_of, is_name};
 use oarlock_tls::cert_store::{ChainError, verify_chain};
 use oarlock_tls::pem::{TlsFileError, certificates};
 use oarlock_tls::validity::Validity;

@@ -12,8 +12,8 @@ use super::access_file::{self, AccessFile};
 use super::submit::submit;
 use super::{changes, jwt_args, partial_segment_warnings};
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::toml_file::file_error;
 use crate::cli::flags::warning::warn;
-use crate::cli::output::escape::escape_line;
 use crate::cli::{CliError, note};
 
 const FILE_FORMAT: &str = "\
@@ -122,10 +122,6 @@ pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), C
         ));
     }
     Ok(())
-}
-
-fn file_error(file: &Path, reason: &str) -> CliError {
-    CliError::usage(escape_line(&format!("{}: {reason}", file.display())))
 }
 
 /// Returns the names of the identities that `--prune` would remove: those that have stored

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_client::wire::{AccessToken, AccessTokenRequest, CredentialRequest};
+use oarlock_crypto::hex;
 use oarlock_service::gateway::admin::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 use oarlock_service::identity::auth::access_token;
-use oarlock_service::identity::auth::credential::hex;
 use oarlock_service::identity::auth::permission::{Action, Permission};
 
 use super::renewal_reminder::reminder;

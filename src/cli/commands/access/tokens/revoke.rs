@@ -63,9 +63,8 @@ async fn revoke_all(client: &Client, token_ids: &[String]) -> Result<(), CliErro
         if let Err(error) = client.revoke_token(id).await
             && !is_unknown_token(&error)
         {
-            let error = CliError::from(error);
-            let message = format!("{}; revoked {revoked_count} of {total} tokens", error.message);
-            return Err(error.with_message(message));
+            let progress = format!("revoked {revoked_count} of {total} tokens");
+            return Err(CliError::from(error).with_advice(&progress));
         }
     }
     Ok(())

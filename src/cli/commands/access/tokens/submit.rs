@@ -108,9 +108,7 @@ fn with_advice(error: ClientError, advice: &str) -> CliError {
         return CliError::unknown(format!("{error}; {advice}"));
     }
 
-    let error = CliError::from(error);
-    let message = format!("{}; {advice}", error.message);
-    error.with_message(message)
+    CliError::from(error).with_advice(advice)
 }
 
 #[cfg(test)]

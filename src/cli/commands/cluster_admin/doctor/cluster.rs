@@ -7,11 +7,11 @@ use oarlock_client::wire::{Comparison, Stoppage, Usage};
 use super::metrics::number;
 use super::reachability::{START_VOTERS_ADVICE, reachable};
 use super::reports::{
-    self, DETAILS_DEADLINE, NodeReport, best_view, cluster_views, comma_separated, is_leader,
-    member_ids,
+    self, DETAILS_DEADLINE, NodeReport, best_view, cluster_views, comma_separated, member_ids,
 };
 use super::{Check, Finding, clock_skew, fail, metric_alerts, network, nodes, pass, warn};
 use crate::cli::cluster::diagnosis;
+use crate::cli::cluster::diagnosis::is_leader;
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::GlobalArgs;
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use hyper::StatusCode;
 use oarlock_client::wire::Member;
 use oarlock_client::{Client, Identity, Options};
 use oarlock_node::config::Config;
@@ -57,11 +56,9 @@ async fn lost_disk(config: &Config) -> Option<Finding> {
     // Readiness needs no credentials. A cluster forms only after all initial members have stored
     // their identity, so a ready node belongs to a cluster that this node has to join.
     let uses_tls = !config.tls_cert.is_empty();
-    let others = config.members.iter().filter(|member| member.id != config.node_id);
-    let probes = others.map(async |member| {
-        let request = probe::get(&member.api_address, "/readyz", uses_tls);
-        let response = timeout(DETAILS_DEADLINE, request).await.ok()?.ok()?;
-        (response.status() == StatusCode::OK).then_some(&member.api_address)
+    let probes = config.other_members().map(async |member| {
+        let is_ready = probe::is_ready(&member.api_address, uses_tls, DETAILS_DEADLINE).await;
+        is_ready.then_some(&member.api_address)
     });
     let ready_address = join_all(probes).await.into_iter().flatten().next()?;
 

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use oarlock_client::wire::{Cluster, Diagnostics};
 
 use super::{Finding, Verdict, warn};
-use crate::cli::cluster::diagnosis::{self, ProbeError};
+use crate::cli::cluster::diagnosis::{self, ProbeError, is_leader};
 use crate::cli::cluster::global_args::GlobalArgs;
 
 /// Timeout for fetching a node's metrics and diagnostics. All nodes are queried concurrently.
@@ -147,10 +147,6 @@ pub(super) fn best_view(reports: &[NodeReport]) -> Option<&Cluster> {
 /// Returns the status of each node that has responded.
 pub(super) fn cluster_views(reports: &[NodeReport]) -> impl Iterator<Item = &Cluster> {
     reports.iter().filter_map(|report| report.cluster.as_ref().ok())
-}
-
-pub(super) fn is_leader(view: &Cluster) -> bool {
-    view.leader_id == Some(view.node_id)
 }
 
 pub(super) fn comma_separated(items: &BTreeSet<impl ToString>) -> String {
