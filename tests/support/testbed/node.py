@@ -40,6 +40,8 @@ class Node:
         self.id = node_id
         self.port = reserve_port(cluster.cleanup)
         self.peer_port = reserve_port(cluster.cleanup)
+        #: The port to which the other nodes connect. Before the first start, a test may set that of a proxy.
+        self.advertised_peer_port = self.peer_port
         self.redis_port = reserve_port(cluster.cleanup)
         self.data_dir = cluster.directory / f"node-{node_id}"
         self.config = self.data_dir.with_suffix(".toml")
@@ -76,14 +78,14 @@ class Node:
 
         # These values have the same syntax in JSON and in TOML.
         lines = [f"{name} = {json.dumps(value)}" for name, value in (settings | self.settings).items()]
-        lines += self._address_lines()
+        lines += self._address_lines(self.peer_port)
         for member in self._cluster.initial_members:
-            lines += ["[[members]]", f"id = {member.id}", *member._address_lines()]
+            lines += ["[[members]]", f"id = {member.id}", *member._address_lines(member.advertised_peer_port)]
         self.config.write_text("\n".join(lines) + "\n")
         return self.config
 
-    def _address_lines(self) -> list[str]:
-        return [f'api_address = "{self.endpoint}"', f'peer_address = "{HOST}:{self.peer_port}"']
+    def _address_lines(self, peer_port: int) -> list[str]:
+        return [f'api_address = "{self.endpoint}"', f'peer_address = "{HOST}:{peer_port}"']
 
     def start(self, *flags: str, variables: Mapping[str, str] | None = None) -> None:
         """Starts the process with additional flags and environment variables. Does not wait for it."""
