@@ -23,6 +23,6 @@ check_types docs/site build.py
 check_types tests/clients/conformance suite
 check_types tests/clients/examples harness
 check_types tests/support . with-cluster
-for folder in cluster/package tests/compat/{differential,released} tests/perf/{counts,figures,noisy_neighbour}; do
+for folder in cluster/package tests/compat/{differential,released} tests/perf/{compare,counts,figures,noisy_neighbour}; do
     check_types "$folder" .
 done

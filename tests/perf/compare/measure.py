@@ -1,0 +1,168 @@
+"""The measurements, their sizes and their order.
+
+A round measures one system after another, each on new servers while no other system runs. The speed of a
+host drifts over minutes, so each round starts with another system. The Rust program in `load` sends the
+requests, and its modules describe the workloads.
+"""
+
+import json
+import math
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import delay
+from results import (
+    DELAYED_CLIENTS,
+    DELAYED_FOLLOWER,
+    DELAYED_LEADER,
+    DELAYED_LEADER_CONCURRENT,
+    FAILOVER,
+    MEMORY,
+    Figures,
+    MeasurementError,
+    Results,
+    load_name,
+)
+from servers import Server, Servers, System, running
+from testbed import ENVIRONMENT, TIMEOUT_S
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The sizes of all measurements. The defaults are those of the published figures."""
+
+    rounds: int = 3
+    clients: int = 64
+    clients_max: int = 256
+
+    #: The load on new servers before their first measurement, during which their heaps and files grow.
+    server_warmup_ms: int = 1_500
+    #: The load before each measurement. It continues until every client has completed an operation.
+    warmup_ms: int = 300
+    pairs_ms: int = 2_000
+    #: Longer than the others, because fairness needs several grants for each client.
+    contended_ms: int = 3_000
+    renewals_ms: int = 1_000
+    #: The latency between regions hardly varies, so a few requests are enough.
+    delayed_ms: int = 1_500
+    acquires_before_kill: int = 30
+
+    proxy_overhead_ms_max: float = 3
+    has_stable_timeouts: bool = False
+
+
+FULL = Plan()
+#: The Raft timeouts are long, and no time is judged, so that the run passes on a busy host.
+QUICK = Plan(
+    rounds=1,
+    clients=4,
+    clients_max=8,
+    server_warmup_ms=0,
+    warmup_ms=0,
+    pairs_ms=100,
+    contended_ms=100,
+    renewals_ms=100,
+    delayed_ms=100,
+    acquires_before_kill=2,
+    proxy_overhead_ms_max=math.inf,
+    has_stable_timeouts=True,
+)
+
+#: Measurements by their name, as they complete.
+Measurements = Iterator[tuple[str, Figures]]
+
+
+@dataclass(frozen=True)
+class Load:
+    """The load generator, and the running system that it measures."""
+
+    program: Path
+    plan: Plan
+    system: System
+    servers: Servers
+
+    def throughput(
+        self, workload: str, clients: int, duration_ms: int, *, is_shared: bool = False, server: Server | None = None
+    ) -> Figures:
+        """Runs a workload at `server`, or else at the leader."""
+        params = {
+            "workload": workload,
+            "clients": clients,
+            "is_shared": is_shared,
+            "warmup_ms": self.plan.warmup_ms,
+            "duration_ms": duration_ms,
+            "server_pids": [member.pid for member in self.servers.members],
+        }
+        return self._run(server or self.servers.leader(), {"throughput": params})
+
+    def failover(self) -> Figures:
+        """Kills the leader, and measures the time until the next grant at a follower."""
+        params = {"leader_pid": self.servers.leader().pid, "warmup_acquires": self.plan.acquires_before_kill}
+        return self._run(self.servers.follower(), {"failover": params})
+
+    def _run(self, server: Server, measurement: dict[str, object]) -> Figures:
+        job = json.dumps({"system": self.system.kind, "address": server.address, **measurement})
+        done = subprocess.run(
+            [self.program, job], env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
+        if done.returncode != 0:
+            raise MeasurementError(f"a measurement of {self.system.name} failed: {job}\n{done.stderr.strip()}")
+        figures: Figures = json.loads(done.stdout)
+        return figures
+
+
+def run_rounds(plan: Plan, systems: list[System], load_generator: Path, results: Results) -> None:
+    """Adds all measurements to `results`, and reports the progress on standard error."""
+    for number in range(plan.rounds):
+        for system in systems[number:] + systems[:number]:
+            # The state of a system grows under load, which must not always slow the same column.
+            sharing_order = (True, False) if number % 2 else (False, True)
+            for name, figures in measure_system(plan, system, load_generator, sharing_order):
+                results.add(system.name, name, figures)
+                print(f"round {number + 1} of {plan.rounds}: {system.name}: {name}", file=sys.stderr)
+
+
+def measure_system(plan: Plan, system: System, load_generator: Path, sharing_order: tuple[bool, bool]) -> Measurements:
+    with running(system, has_stable_timeouts=plan.has_stable_timeouts) as servers:
+        load = Load(load_generator, plan, system, servers)
+        yield from measure_throughput(load, sharing_order)
+        if not system.is_replicated:
+            return
+        yield FAILOVER, load.failover()
+
+    with running(system, has_stable_timeouts=plan.has_stable_timeouts, is_delayed=True) as servers:
+        yield from measure_delayed_latency(Load(load_generator, plan, system, servers))
+
+
+def measure_throughput(load: Load, sharing_order: tuple[bool, bool]) -> Measurements:
+    plan = load.plan
+
+    def in_both_modes(workload: str, clients: int, duration_ms: int) -> Measurements:
+        for is_shared in sharing_order:
+            figures = load.throughput(workload, clients, duration_ms, is_shared=is_shared)
+            yield load_name(workload, clients, is_shared), figures
+
+    load.throughput("pairs", plan.clients, plan.server_warmup_ms, is_shared=True)
+    yield load_name("pairs", 1), load.throughput("pairs", 1, plan.pairs_ms)
+    yield from in_both_modes("pairs", plan.clients, plan.pairs_ms)
+    yield from in_both_modes("pairs", plan.clients_max, plan.pairs_ms)
+    yield MEMORY, {"mib": load.servers.leader().memory_mib()}
+    yield from in_both_modes("contended", plan.clients, plan.contended_ms)
+    yield from in_both_modes("renewals", plan.clients, plan.renewals_ms)
+
+
+def measure_delayed_latency(load: Load) -> Measurements:
+    """Measures a cluster whose nodes are a round trip apart. The clients are next to their node."""
+    for name, clients, find_server in (
+        (DELAYED_LEADER, 1, load.servers.leader),
+        (DELAYED_LEADER_CONCURRENT, DELAYED_CLIENTS, load.servers.leader),
+        (DELAYED_FOLLOWER, 1, load.servers.follower),
+    ):
+        figures = load.throughput("pairs", clients, load.plan.delayed_ms, server=find_server())
+        # A grant needs a quorum, and therefore at least one round trip.
+        if figures["p50_ms"] < delay.ROUND_TRIP_MS:
+            raise MeasurementError(f"the nodes of {load.system.name} bypass the delaying proxies: {figures}")
+        yield name, figures

@@ -1,0 +1,59 @@
+"""The figures of a run, which `measure.py` collects and `report.py` prints."""
+
+import dataclasses
+import json
+from pathlib import Path
+from typing import Self
+
+#: The names of the systems, which are also the headings of their columns.
+ETCD, REDIS, OARLOCK, BASELINE = "etcd", "Redis", "oarlock", "baseline oarlock"
+
+#: The names of the measurements other than those of `load_name`.
+MEMORY, FAILOVER = "memory", "failover"
+DELAYED_LEADER, DELAYED_LEADER_CONCURRENT, DELAYED_FOLLOWER = "delayed leader", "delayed concurrent", "delayed follower"
+
+#: The number of clients of DELAYED_LEADER_CONCURRENT. Many more would measure the proxies' CPU time.
+DELAYED_CLIENTS = 8
+
+#: The values of one measurement, by name: `per_s`, `p50_ms` and so on.
+Figures = dict[str, float]
+
+
+class MeasurementError(Exception):
+    """A prerequisite is missing, or a measurement has failed."""
+
+
+def load_name(workload: str, clients: int, is_shared: bool = False) -> str:
+    """Returns the name of a measurement of throughput, such as `pairs 64 shared`."""
+    return f"{workload} {clients}" + (" shared" if is_shared else "")
+
+
+@dataclasses.dataclass
+class Results:
+    """Everything that the tables show."""
+
+    is_quick: bool
+    machine: str
+    #: By the name of the system, in the order of the columns.
+    versions: dict[str, str]
+    libraries: str
+    clients: int
+    clients_max: int
+    #: The measured round trip through a delaying proxy.
+    round_trip_ms: float
+    #: The figures of each round, by the name of the system and of the measurement.
+    rounds: dict[str, dict[str, list[Figures]]] = dataclasses.field(default_factory=dict)
+
+    def add(self, system: str, measurement: str, figures: Figures) -> None:
+        self.rounds.setdefault(system, {}).setdefault(measurement, []).append(figures)
+
+    def values(self, system: str, measurement: str, figure: str) -> list[float]:
+        """Returns a figure of each round, or an empty list if the system has no such measurement."""
+        return [figures[figure] for figures in self.rounds[system].get(measurement, [])]
+
+    def save(self, path: Path) -> None:
+        path.write_text(json.dumps(dataclasses.asdict(self), indent=1) + "\n")
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        return cls(**json.loads(path.read_text()))
