@@ -343,7 +343,8 @@ async fn jwt_proves_first_credential_among_its_audiences_that_accepts_it() {
     let fixture = Fixture::new().await;
     let keys = KeySource::Given(key_set(&[&TestKey::ec("other")]));
     let request = IssuerRequest { name: "cd".into(), url: URL.into(), keys, dry_run: false };
-    fixture.service.put_issuer(&fixture.admin, request).await.expect("the request is answered");
+    let decision = fixture.service.put_issuer(&fixture.admin, request).await;
+    assert!(matches!(decision, Ok(Ok(_))), "{decision:?}");
     let foreign = JwtConditions { issuer: "cd".into(), audience: "foreign".into(), ..production() };
     let test = JwtConditions { audience: "test".into(), ..conditions(&[("environment", "test")]) };
     for (name, conditions) in [("foreign", foreign), ("test", test)] {
@@ -373,7 +374,10 @@ async fn jwt_proves_first_credential_among_its_audiences_that_accepts_it() {
 async fn extension_applies_only_to_credential_that_jwt_proves() {
     let fixture = Fixture::new().await;
     let patient = JwtConditions { audience: "patient".into(), ..production() };
-    fixture.edit("patient", "inspect", JwtEdit::define(patient, 7_200_000)).await;
+    fixture
+        .edit("patient", "inspect", JwtEdit::define(patient, 7_200_000))
+        .await
+        .expect("the edit is accepted");
     for (audiences, name, is_expired) in [
         (["oarlock:shop", "patient"], "shop", true),
         (["patient", "oarlock:shop"], "patient", false),
@@ -388,14 +392,20 @@ async fn extension_applies_only_to_credential_that_jwt_proves() {
 #[tokio::test(start_paused = true)]
 async fn withdrawn_extension_ends_only_connections_that_needed_it() {
     let fixture = Fixture::new().await;
-    fixture.edit("shop", "acquire", JwtEdit::define(production(), 7_200_000)).await;
+    fixture
+        .edit("shop", "acquire", JwtEdit::define(production(), 7_200_000))
+        .await
+        .expect("the edit is accepted");
     let expired = fixture.jwt(&fixture.key, -3_600);
     let late = fixture.caller(&expired).await.expect("the caller is accepted");
     let punctual = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("a valid caller");
     sleep(Duration::from_mins(10)).await;
     assert!(fixture.service.is_valid(&late) && !late.can_only_continue());
 
-    fixture.edit("shop", "acquire", JwtEdit::Set(production())).await;
+    fixture
+        .edit("shop", "acquire", JwtEdit::Set(production()))
+        .await
+        .expect("the edit is accepted");
     assert!(!fixture.service.is_valid(&late));
     assert!(fixture.service.is_valid(&punctual));
     assert!(fixture.caller(&expired).await.expect("the caller is accepted").can_only_continue());
@@ -500,18 +510,25 @@ async fn edit_of_conditions_applies_to_cached_jwts() {
     let fixture = Fixture::new().await;
     let jwt = fixture.jwt(&fixture.key, 600);
     // The credential was created on its own, so an access file without it leaves it alone.
-    fixture.edit("shop", "acquire", JwtEdit::Unset).await;
+    fixture.edit("shop", "acquire", JwtEdit::Unset).await.expect("the edit is accepted");
     let running = fixture.caller(&jwt).await.expect("the caller is accepted");
 
-    fixture.edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "prod*")]))).await;
+    fixture
+        .edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "prod*")])))
+        .await
+        .expect("the edit is accepted");
     assert!(fixture.service.is_valid(&running), "wider conditions end no stream");
-    fixture.edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "test")]))).await;
+    fixture
+        .edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "test")])))
+        .await
+        .expect("the edit is accepted");
     assert!(!fixture.service.is_valid(&running));
     assert!(is_denied(fixture.caller(&jwt).await, "`environment`"));
 
-    fixture.edit("shop", "acquire", JwtEdit::Unset).await;
+    fixture.edit("shop", "acquire", JwtEdit::Unset).await.expect("the edit is accepted");
     assert_eq!(fixture.service.credential("oidc-shop"), None);
-    fixture.service.remove_issuer(&fixture.admin, "ci").await.expect("the request is answered");
+    let decision = fixture.service.remove_issuer(&fixture.admin, "ci").await;
+    assert!(matches!(decision, Ok(Ok(_))), "{decision:?}");
     assert!(fixture.service.issuers().is_empty());
 }
 
