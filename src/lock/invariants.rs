@@ -30,14 +30,15 @@ pub(crate) fn ensure(condition: bool, violation: impl fmt::Display) -> Result<()
     if condition { Ok(()) } else { Err(violation.to_string()) }
 }
 
-/// Checks that a held lease does not expire before its last renewal plus its TTL (invariant 7). A
-/// write may leave the deadline of a lease with a payload unchanged, so such a lease only needs a
-/// deadline exactly if it has a TTL (invariant 17).
+/// Checks that a held lease does not expire before its last renewal plus its TTL (invariant 7, and
+/// P3 in `docs/guarantees.md`). A write may leave the deadline of a lease with a payload unchanged,
+/// so such a lease only needs a deadline exactly if it has a TTL (invariant 17).
 fn check_lifetime(lease: &Lease, held: &GrantState) -> Result<(), String> {
     let promised = lease.own_deadline(held.renewed_at);
     let Some(payload) = lease.attached() else {
-        // The maximum hold time of the persistent lease that it joined may have limited its
-        // renewal.
+        // A command-scoped lease cannot be renewed beyond the maximum hold time of the persistent
+        // lease that it joined. That limit is not known here, so any deadline since the grant is
+        // accepted.
         let is_limited = lease.is_command_scoped() && held.expires_at >= Some(held.granted_at);
         return ensure(held.expires_at >= promised || is_limited, "expires before its TTL (P3)");
     };
@@ -48,6 +49,7 @@ fn check_lifetime(lease: &Lease, held: &GrantState) -> Result<(), String> {
     )?;
     ensure(payload.version > 0, "payload has version 0")?;
 
+    // The TTL is stored with the payload, so the lifetime of the lease itself is `Forever`.
     let is_plain = lease.mode == Mode::Exclusive
         && lease.lifetime == LeaseLifetime::Forever
         && lease.request_id.is_none()
@@ -84,7 +86,8 @@ impl Machine {
         self.check_history()
     }
 
-    /// Checks a lock against its leases, its tokens and its queue (invariants 2 to 5).
+    /// Checks a lock against its leases, its tokens and its queue (invariants 2 to 5 in the crate
+    /// documentation). The messages cite P2, P4 and P8 of `docs/guarantees.md`.
     fn check_lock(&self, name: &LockName, lock: &Lock) -> Result<(), String> {
         ensure(!lock.is_idle(), "is free but was not removed")?;
         self.check_compatibility(lock)?;
@@ -135,6 +138,8 @@ impl Machine {
     /// be in the deadline index, or it would stay forever.
     fn check_lock_extras(&self, name: &LockName, lock: &Lock) -> Result<(), String> {
         let extras = lock.extras();
+        // `closed_until` covers both reasons to grant nothing: a minimum hold time and a
+        // lock-delay.
         if let Some(closed_until) = extras.closed_until {
             let due = DeadlineKind::Lock(name.clone());
             ensure(self.deadlines().contains(closed_until, due), "lock-delay is not indexed")?;
@@ -148,8 +153,9 @@ impl Machine {
             "becomes available before its lock-delay ends",
         )?;
 
-        // A tick records the last run of a scheduled job, which has ended once its grant is gone or
-        // kept.
+        // `tick` records the last run of a scheduled job, which has ended once its grant is gone or
+        // kept after a failure. It is early if the run started just before the period that it
+        // counts for.
         ensure(extras.tick.is_some() || !extras.is_tick_early, "a missing tick is early")?;
         if let Some(run) = &extras.tick {
             let due = DeadlineKind::Tick(name.clone());
@@ -245,7 +251,7 @@ impl Machine {
     }
 
     /// Checks that a lease agrees with its lock, its session and the indexes (invariants 4 and 6 to
-    /// 8).
+    /// 8 in the crate documentation).
     fn check_lease(&self, lease_id: LeaseId, lease: &LeaseEntry) -> Result<(), String> {
         let lock = self.locks().get(&lease.name).ok_or_else(|| "has no lock".to_string())?;
         ensure(
@@ -272,7 +278,8 @@ impl Machine {
                     if is_share { first_id < Some(lease_id) } else { first_id == Some(lease_id) };
                 ensure(is_holder, "is held but not among the holders of its lock")?;
 
-                // A lease that has joined a grant is younger than that grant.
+                // A lease that has joined a grant is younger than that grant. Only the leases of a
+                // session or a named holder share grants, and those that are kept after a failure.
                 let may_have_joined =
                     lease.session_id().is_some() || lease.holder().is_some() || lease.is_kept();
                 let is_in_order = (may_have_joined || lease.acquired_at <= held.granted_at)
@@ -392,7 +399,9 @@ impl Machine {
             "a lock with deferred grants is not indexed",
         )?;
 
-        // Each of these items has exactly one deadline, so a further entry would be stale.
+        // Each of these items has exactly one deadline, so a further entry would be stale. Build
+        // numbers and ticks have one because they are retained only for some time. `indexed` is
+        // that of a named holder.
         let leases = self.count_leases(|lease| lease.deadline().is_some());
         let sessions = self.sessions().open.len();
         let holders =
@@ -409,6 +418,7 @@ impl Machine {
             self.sum_over_locks(|lock| lock.queue.len()) == waiting,
             "a waiter is in two queues",
         )?;
+        // An attached lease is a waiter whose client is presumed connected.
         ensure(self.table().attached.len() <= waiting, "an attached lease is not waiting")?;
 
         let waiting_builds =
@@ -424,6 +434,7 @@ impl Machine {
         let shares: usize = self.table().shares.values().map(BTreeSet::len).sum();
         ensure(grants.saturating_add(shares) == held, "count of held leases is wrong")?;
 
+        // A kept lease holds its lock after a failed job, until a client releases it.
         let kept = self.count_leases(Lease::is_kept);
         ensure(self.table().kept.len() == kept, "count of kept leases is wrong")?;
 
@@ -445,8 +456,9 @@ impl Machine {
     fn check_limits(&self) -> Result<(), String> {
         let limits = self.limits();
 
-        // One lost lease can leave both a lock-delay and the placeholder of its minimum hold. A
-        // closed lock therefore counts only once it has no holders.
+        // A closed lock, such as one in its lock-delay, counts as a lease, but only once it has no
+        // holders. One lost lease can leave both a lock-delay and a placeholder grant for the rest
+        // of its minimum hold, and must not count twice.
         let closed_and_empty = self
             .count_locks(|lock| lock.extras().closed_until.is_some() && lock.holders.is_empty());
         let leases = self.leases().len().saturating_add(closed_and_empty);
@@ -471,6 +483,7 @@ impl Machine {
         )?;
 
         ensure(self.request_count() <= self.request_ids_max(), "too many request IDs")?;
+        // The latest tombstone is kept even if the limit is 0.
         let recent_max = limits.tombstones_without_request_id_max.max(1);
         ensure(self.dedup().without_request_id.len <= recent_max, "too many recent tombstones")?;
         ensure(self.token_ceiling().0 <= limits.token_max, "a fencing token exceeds the maximum")
@@ -565,7 +578,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Checks a tombstone, which records how a lease, a session or a request by name ended.
+    /// Checks a tombstone, which records how a lease, a session or a holder's operation ended.
     fn check_tombstone(&self, kind: LogKind, tombstone: TombstoneRef<'_>) -> Result<(), String> {
         // Compare addresses, not values: if two tombstones have the same id, the index finds only
         // one of them.
@@ -587,7 +600,8 @@ impl Machine {
         }
 
         ensure(tombstone.ended_at() <= self.now(), "timestamp is ahead of the lease clock")?;
-        // Tombstones with a request id have their own log, because they must not be evicted early.
+        // Retries depend on the tombstones with a request id. These have their own log, so that
+        // they are not evicted early.
         let is_in_right_log =
             tombstone.request_id().is_some() == (kind == LogKind::RequestTombstones);
         ensure(is_in_right_log, "stored in the wrong log")?;

@@ -318,7 +318,8 @@ impl Machine {
         result.unwrap_or_else(Outcome::Rejected)
     }
 
-    /// Dispatches an operation to its rule.
+    /// Dispatches an operation to its rule. `Advance` has none: its effects, such as expiry, happen
+    /// outside this function. The `_once` rules detect a retry by its request id.
     pub(crate) fn run_operation(
         &mut self,
         operation: &Operation,
@@ -360,7 +361,8 @@ impl Machine {
     }
 
     /// Advances the lease clock to the timestamp of a command, and does the work that has become
-    /// due: expiries, deferred grants and the eviction of tombstones.
+    /// due: expiries, grants that earlier commands had no budget for, and the eviction of
+    /// tombstones.
     ///
     /// A client waits for its command, so little of that work is done before one. Most of it is
     /// left to `Advance`.
@@ -371,15 +373,17 @@ impl Machine {
         let is_within_budget = self.expire_due(is_advance, ctx);
 
         // Continue what earlier commands left at their work limit: grants to waiters, including
-        // those under a lifted freeze (a thaw). The grants may change named holders.
+        // those under a lifted freeze (a thaw). A grant to a named holder may let its other waiters
+        // join that grant.
         if is_advance {
             self.grant_deferred(ctx);
             self.continue_thaws(ctx);
             self.reconcile_holders(ctx);
         }
 
-        // Tombstones are evicted in chunks. At older feature levels, every command evicts all that
-        // it may. At newer ones, an `Advance` does, unless expiries have exceeded its budget.
+        // Tombstones are evicted in chunks. Below feature level 5, every command evicts up to
+        // `chunks_max`. From then on, an `Advance` evicts about a millisecond's worth, unless
+        // expiries have exceeded its budget.
         let chunks_max = self.limits.chunks_evicted_per_advance_max;
         let chunks = if !ctx.rules.bounds_work() {
             chunks_max
@@ -393,7 +397,9 @@ impl Machine {
     }
 
     /// Expires what has passed its deadline, in (deadline, id) order, as far as the budget allows.
-    /// Returns whether the work stayed within the budget.
+    /// Returns whether the work done stayed within the budget, even if more is due. `is_advance`
+    /// selects the budget of an `Advance`, the command that only catches up on expiries and other
+    /// deferred work.
     ///
     /// A lease beyond the budget stays held and can still be renewed. A session expires atomically,
     /// so it is postponed if the remaining budget is too small for its leases.

@@ -55,9 +55,10 @@ fn is_extended(extras: &AcquireExtras) -> bool {
         || *encoding == EncodingChoice::Extended
 }
 
-/// Returns the feature level of the newest value in an acquire.
+/// Returns the lowest feature level that allows all field values of an acquire.
 pub(super) fn level_of_acquire_values(acquire: &Acquire) -> u16 {
     let mut level = FIRST_LEVEL;
+    // This feature level is named after its changes to named holders, but also allows longer waits.
     if acquire.wait.ms() > WAIT_MS_MAX {
         level = level.max(LEVEL_OF_HOLDER_RULES);
     }
@@ -74,6 +75,7 @@ pub(super) fn level_of_acquire_values(acquire: &Acquire) -> u16 {
             LeaseKind::Inherited { .. } => LEVEL_OF_HOLDER_RULES,
         });
     }
+    // The newest options, such as the pipeline, are encoded as a tagged list.
     for option in TaggedOption::all_of(&extras.options) {
         level = level.max(option.level());
     }
@@ -123,6 +125,7 @@ pub(super) fn write_acquire<W: SerializeTuple>(
 
     // Newer options are a list of tagged values. Their encoding has all optional fields, whereas
     // the other encodings have either the extended fields or the start of a job, or neither.
+    // `encoding_of_acquire` finds no encoding for an acquire with both.
     let tagged = TaggedOption::all_of(options);
     if !tagged.is_empty() {
         return writer.serialize_element(&(holder, take_over, any_count, job_start, tagged));
@@ -197,6 +200,7 @@ pub(super) fn read_list_acquire<'de, R: SeqAccess<'de>>(
     if encoding == CommandEncoding::AcquireOnce {
         extras.job_start = Some(read(reader)?);
     }
+    // This encoding has the fields of `AcquireExtended` and `AcquireOnce`, then further options.
     if encoding == CommandEncoding::AcquireTagged {
         (extras.holder, extras.take_over, extras.any_count, extras.job_start) = read(reader)?;
         read_tagged_options(reader, &mut extras.options)?;
@@ -241,7 +245,8 @@ impl Acquire {
     /// order of the locks is significant.
     pub(crate) fn fingerprint(&self) -> u64 {
         // Fingerprints are stored, so each form of request keeps the hash that it was released
-        // with: one lock, a list of locks, a list with options, and the extended form.
+        // with: one lock without extras (plain), a list of locks, a list with options, and the
+        // extended form, which can have a named holder, a take-over or an any-of count.
         if let Some(claim) = self.plain_claim() {
             return plain_fingerprint(self, claim);
         }
@@ -281,6 +286,8 @@ fn plain_fingerprint(acquire: &Acquire, claim: &Claim) -> u64 {
 
 /// Extends `with_options`, the fingerprint that the request would have with only its options.
 fn extended_fingerprint(acquire: &Acquire, extras: &AcquireExtras, with_options: u64) -> u64 {
+    // `with_options` covers the options. A scheduled job never has the extended form, and
+    // `encoding` has only selected this form.
     let AcquireExtras { holder, take_over, any_count, options: _, job_start: _, encoding: _ } =
         extras;
     let mut hasher = Fingerprint::new(RequestKind::ExtendedAcquire);
@@ -332,6 +339,7 @@ fn hash_options(hasher: &mut Fingerprint, options: &AcquireOptions, is_freeze: b
     for name in except {
         hasher.text(name.as_str());
     }
+    // These are the options that the pattern above omits, such as the pipeline.
     for option in TaggedOption::all_of(options) {
         option.hash(hasher);
     }

@@ -7,7 +7,7 @@ use crate::types::command::{Command, Operation};
 impl CommandEncoding {
     /// Returns the oldest encoding that can hold the operation of a command, or `None` if there is
     /// none, in which case the command cannot be serialized or enter the log. The result is never
-    /// `Charged`, which only precedes another encoding.
+    /// `Charged`, which is only a prefix that adds the paying account to another encoding.
     #[inline]
     pub(super) fn of(command: &Command) -> Option<Self> {
         // An account pays for what its command creates. No encoding has one for an operation that

@@ -88,6 +88,7 @@ fn read_command<'de, R: SeqAccess<'de>>(
         CommandEncoding::Transact | CommandEncoding::TransactAs => {
             Operation::Transact(read_txn(reader, encoding)?)
         }
+        // These three act on a named holder. Only the last has a request id.
         CommandEncoding::RenewHolder => read_by_name(reader, None, HolderAction::Renew)?,
         CommandEncoding::ReleaseHolder => read_by_name(reader, None, HolderAction::Release)?,
         CommandEncoding::HolderRequest => {

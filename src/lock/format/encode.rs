@@ -50,7 +50,8 @@ fn write_operation<W: SerializeTuple>(writer: &mut W, command: &Command) -> Resu
         Operation::RenewSession { session_id } | Operation::CloseSession { session_id } => {
             writer.serialize_element(session_id)
         }
-        // A deletion is never charged, so the value is not optional after an account.
+        // A command that is charged to an account never deletes, so its encoding has the bare
+        // value. The next arm writes an `Option`.
         Operation::SetValue { name, lease_id, value: Some(value) } if command.account.is_some() => {
             writer.serialize_element(&(name, lease_id, value))
         }

@@ -46,6 +46,8 @@ impl Serialize for LeaseExtras {
     /// last end with a flag that says whether another follows.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { link, options, membership, payload, is_placeholder, is_kept } = self;
+        // Options that the `Options` layer has no field for, such as the pipeline, follow it in a
+        // layer of their own.
         let tagged = options.as_deref().map_or_else(Vec::new, TaggedOption::all_of);
         let has_last_layer = membership.is_some() || payload.is_some() || *is_placeholder;
         let has_layer_after_options = *is_kept || has_last_layer;
@@ -55,6 +57,7 @@ impl Serialize for LeaseExtras {
         }
 
         let mut writer = serializer.serialize_tuple(ANY_LENGTH)?;
+        // `link` names the named holder that the lease belongs to.
         if let Some(link) = link {
             let has_next_layer = options.is_some() || has_layer_after_options;
             writer.serialize_element(&(ExtrasLayer::Named, link, has_next_layer))?;
@@ -71,11 +74,13 @@ impl Serialize for LeaseExtras {
                 has_layer_after_options,
             ))?;
         }
+        // A kept lease holds its lock after a failure, until a client releases it.
         if *is_kept {
             writer.serialize_element(&(ExtrasLayer::Kept, has_last_layer))?;
         }
 
-        // No lease has more than one of these.
+        // No lease has more than one of these. `membership` is its place in a multi-lock request. A
+        // placeholder occupies part of a lock for the rest of a minimum hold.
         if let Some(membership) = membership {
             write_membership(&mut writer, membership)?;
         } else if let Some(payload) = payload {
@@ -123,7 +128,7 @@ impl<'de> Visitor<'de> for ExtrasVisitor {
         let reader = &mut reader;
         let mut extras = LeaseExtras::default();
 
-        // A flag and the number of the next layer have the bytes of an optional number.
+        // The flag and the next layer's tag are encoded like an `Option`, and are read as one.
         let mut layer = Some(read(reader)?);
         if layer == Some(ExtrasLayer::Named) {
             extras.link = Some(read(reader)?);
@@ -142,11 +147,15 @@ impl<'de> Visitor<'de> for ExtrasVisitor {
             extras.is_kept = true;
             layer = read(reader)?;
         }
-        // Leases with a payload and placeholders never have options, and are never kept.
+        // A lease with a payload never has options, and is never kept after a failure. The same
+        // holds for a placeholder, which occupies a lock for the rest of a minimum hold time.
         let is_bare = extras.options.is_none() && !extras.is_kept;
 
         match layer {
             None => {}
+            // The first lease of a multi-lock request lists all its leases, and the other members
+            // refer to the first. An any-of request also stores how many locks it needs, if more
+            // than one.
             Some(ExtrasLayer::First) => {
                 let all = read(reader)?;
                 extras.membership = Some(Box::new(Membership::First { all, any_count: None }));

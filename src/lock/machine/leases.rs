@@ -99,7 +99,7 @@ impl Machine {
         self.lease_changed(lease_slot, lease_id);
     }
 
-    /// Writes to a lease with a payload and returns its token. `None` keeps the payload. Returns
+    /// Updates a lease's payload, if one is given, and its TTL, and returns its token. Returns
     /// `None` and changes nothing unless the lease is held with a payload.
     pub(crate) fn write_payload(
         &mut self,
@@ -127,7 +127,8 @@ impl Machine {
             stored.payload = payload.clone();
         }
 
-        // Version 0 means a grant without a payload, so the version wraps to 1.
+        // The version lets a transaction detect this write, which keeps the token. Version 0 means
+        // a grant without a payload, so the version wraps to 1.
         stored.version = stored.version.checked_add(1).unwrap_or(1);
         let token = held.token;
         self.lease_changed(lease_slot, lease_id);

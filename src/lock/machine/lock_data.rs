@@ -67,6 +67,7 @@ impl Machine {
         }
 
         self.deadlines.add(latest.retained_until, DeadlineKind::Build(sequence.clone().into()));
+        // This index orders the builds for eviction, and includes those without an account.
         self.accounts.builds.insert(account, latest.retained_until, sequence);
         // Not every lease has an account, and older feature levels charge no build.
         if let Some(account) = account {
@@ -138,7 +139,8 @@ impl Machine {
         });
 
         // The deadline index removes the record at `retained_until`, so it has to follow a change.
-        // The deadline is added even if it is unchanged: an expiry has already removed it.
+        // It is added even if unchanged, because the caller may be handling its expiry, which has
+        // already removed it from the index.
         if let Some((previous, retained_until)) = retention {
             self.deadlines.remove(previous, DeadlineKind::Tick(name.clone()));
             self.deadlines.add(retained_until, DeadlineKind::Tick(name.clone()));

@@ -59,8 +59,8 @@ impl Machine {
     }
 
     /// Closes a lock until `until`, unless it is already closed for longer. Returns whether
-    /// anything changed. In that case the lock is charged to `account`, unless another account pays
-    /// for it.
+    /// anything changed. In that case the lock counts against the quota of `account`, unless it is
+    /// already charged to an account.
     ///
     /// A closed lock cannot be granted.
     pub(crate) fn close_lock(
@@ -69,7 +69,8 @@ impl Machine {
         until: LeaseTime,
         account: Option<AccountId>,
     ) -> bool {
-        // Freezes have no lock-delay: the covered locks become available immediately.
+        // `frozen` recognizes the reserved lock name of a freeze. Freezes have no lock-delay: the
+        // covered locks become available immediately.
         if until <= self.clock || name.frozen().is_some() {
             return false;
         }

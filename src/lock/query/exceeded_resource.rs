@@ -35,7 +35,7 @@ impl Machine {
         };
 
         // The quotas are checked in the order sessions, locks, values, and may have equal limits.
-        // If the request still exceeds `limit` without a quota of locks, that one is not the cause.
+        // The quota of values derives from that of locks, so `leases_max: None` disables both.
         let sessions_only = Account { leases_max: None, ..*account };
         if self.exceeded_quota(operation, &sessions_only) == Some(limit) {
             return QuotaResource::Sessions;
@@ -45,7 +45,8 @@ impl Machine {
         }
 
         // A scheduled job stores a record of its run, which counts as a value. Any other request
-        // was rejected for a session that has ended since.
+        // must have exceeded the quota of sessions, whose usage has dropped between the rejection
+        // and this call.
         if acquire.job_start().is_some() { QuotaResource::Values } else { QuotaResource::Sessions }
     }
 }

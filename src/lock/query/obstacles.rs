@@ -31,12 +31,13 @@ impl Machine {
     pub fn obstacles_to(&self, name: &LockName, acquire: &Acquire) -> Vec<Obstacle> {
         let mut obstacles = Vec::new();
 
-        // A scheduled job runs once per tick, whether or not its lock is available.
+        // A scheduled job runs once per tick (scheduled start), even if its lock is available.
         if let Some(start) = acquire.job_start()
             && let Err(rejection) = self.tick_is_new(name, start)
         {
             obstacles.push(Obstacle::Rejected(rejection));
         }
+        // Both `Ok(false)` and a rejection mean an obstacle, which the steps below identify.
         if self.would_grant(acquire) == Ok(true) {
             return obstacles;
         }

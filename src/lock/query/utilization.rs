@@ -56,7 +56,8 @@ impl Machine {
         let leases = self.leases().len().saturating_add(self.closed_count());
         let payload_bytes = self.table().payload_bytes;
         // A limit is full if it could reject one more request: one lease, one session, any new
-        // request id (0 stands for one), or a payload of the maximum size.
+        // request id (0 stands for one), or a payload of the maximum size. The other limits are
+        // full once their count is reached.
         Utilization {
             leases: LimitUsage {
                 is_full: self.check_lease_capacity(1).is_err(),

@@ -91,6 +91,8 @@ impl Machine {
                 Ok(self.grant_immediately(&request.modified(&narrowed), only_lock, ctx))
             }
             Ok(Decision::Queue) => Ok(self.enqueue(request, only_lock, ctx)),
+            // The holders are revoked. Unless `is_open`, the request then waits at the front of the
+            // queue, because they may still be working.
             Ok(Decision::TakeOver { is_open }) => self.take_over(request, only_lock, is_open, ctx),
             // The request's session already holds the lock, so the new lease shares that grant.
             Ok(Decision::Share(holder_id)) => {
@@ -102,8 +104,8 @@ impl Machine {
                     self.discard_if_new(lookup);
                 }
                 // A recent run of a scheduled job rejects even a request that waits. Its client
-                // relies on the result being final, so a delayed copy of the request must find it
-                // recorded.
+                // relies on the result being final, so it is recorded as an ended wait, which a
+                // delayed copy of the request finds.
                 if request.may_wait() && self.is_rejected_for_recent_tick(request, &rejection) {
                     self.record_without_lease(request, first, EndReason::WaitTimeout);
                 }
@@ -163,8 +165,8 @@ impl Machine {
         let held = self.new_grant_state(token, request.lifetime, request.options(), ctx);
         let extras = LeaseExtras::of(request, claim);
         self.insert_claim(request, claim, lookup, extras, LeaseState::Held(held));
-        let is_in_group = request.single().is_none();
-        let grant = self.emit_immediate_grant(claim.lease_id, is_in_group, ctx);
+        let is_multi_lock = request.single().is_none();
+        let grant = self.emit_immediate_grant(claim.lease_id, is_multi_lock, ctx);
 
         // The superseded builds may have been blocking other waiters.
         if request.build().is_some() {
@@ -187,7 +189,8 @@ impl Machine {
         let mut has_new_limit = false;
         let mut queue_claim = |claim: &Claim| {
             let lookup = self.lookup_for(claim, only_lock.take());
-            // A claim that will join its holder's grant takes no permits of its own.
+            // A claim for permits sets the permit limit of its lock, unless it will join its
+            // holder's grant (the anchor), and so takes no permits of its own.
             if self.anchor_for(request, claim).is_none() {
                 has_new_limit |= self.adopt_permit_limit(lookup.lock, claim);
             }
@@ -210,8 +213,9 @@ impl Machine {
         Outcome::Queued(positions)
     }
 
-    /// Queues one claim behind all waiters of its rank. If it supersedes older builds, it inherits
-    /// the best of their positions instead.
+    /// Queues one lock of a request behind all waiters of its rank, which follows from its priority
+    /// or its bypass of freezes. If its build number removes older builds from the queue, it
+    /// inherits the best of their positions instead.
     fn join_queue(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -305,7 +309,8 @@ impl Machine {
         // Without a known request id, a retry is still recognized by its lease or session id.
         let effect = match self.by_request(request_id) {
             Some(effect) => effect,
-            // Lease ids share one namespace with the request ids of a named holder's operations.
+            // A lease id must not equal the request id of an operation on a named holder, because
+            // the two share one namespace.
             None if self.dedup().is_reserved(subject) => return Err(Rejection::RequestIdReused),
             None => RequestEffect::Created(subject),
         };
@@ -510,6 +515,7 @@ impl Machine {
     ) {
         let lease_id = grant.lease_id;
         let name = grant.name.clone();
+        // The lease has just been granted, so it is missing only after a bug.
         let Some(lease) = self.live_lease(lease_id) else { return };
         let lock_slot = lease.lock;
         let has_build = lease.build().is_some();
@@ -518,8 +524,9 @@ impl Machine {
         let event = EventKind::Granted { grant, is_attached, was_queued, is_in_group };
         self.emit_for_lock(lock_slot, &name, event, ctx);
 
-        // A disconnected (detached) client may never deploy its build, so that build must not
-        // reject older ones until the client claims the grant. Older feature levels do not wait.
+        // Once a build number is recorded, requests with lower numbers are rejected. A disconnected
+        // (detached) client may never deploy its build, so its number is recorded only when it has
+        // received the grant. Older feature levels do not wait.
         if has_build && (is_attached || !ctx.rules.stores_builds_on_claim()) {
             self.record_build(lease_id, ctx);
         }
@@ -533,9 +540,9 @@ impl Machine {
         }
     }
 
-    /// Returns the current state of one lease, and claims its grant if that is unclaimed. A waiter
-    /// is reattached only if `attaches` is set, and keeps the wait deadline of the original
-    /// request.
+    /// Returns the current state of one lease. A grant that was made while the client was
+    /// disconnected is now claimed, which means that the client has received it. A waiter is
+    /// reattached only if `attaches` is set, and keeps the wait deadline of the original request.
     pub(crate) fn resume_one(
         &mut self,
         lease_id: LeaseId,

@@ -61,8 +61,8 @@ impl Acquire {
         if self.is_background() { LeaseTime(u64::MAX) } else { now.plus_ms(self.wait.ms()) }
     }
 
-    /// Whether the claims are within the limit, have distinct names and lease ids, and are
-    /// consistent with the extras.
+    /// Whether the claims (one for each lock) are within the limit, have distinct names and lease
+    /// ids, and are consistent with the optional fields of the request.
     pub(crate) fn is_valid(&self) -> bool {
         // None of the checks can fail for a plain acquire, and the sets would cost allocations.
         if self.plain_claim().is_some() {
@@ -77,8 +77,8 @@ impl Acquire {
             return false;
         }
 
-        // The count says how many of its locks an any-of request needs. For one lock it is omitted,
-        // so it starts at 2.
+        // The count says how many of its locks an any-of request needs. A count of 1 is stored as
+        // `None`, so the range starts at 2.
         if let Some(any_count) = self.any_count() {
             let is_in_range = (2..=claims.len()).contains(&usize::from(any_count));
             if !self.is_any() || !is_in_range {
@@ -86,7 +86,7 @@ impl Acquire {
             }
         }
 
-        // A take-over applies to exactly one ordinary lock.
+        // A take-over revokes the current holders, and applies to exactly one ordinary lock.
         if self.take_over().is_some() && (claims.len() != 1 || self.is_freeze()) {
             return false;
         }

@@ -110,7 +110,8 @@ impl Machine {
 
         let granted = lock.newest_build(options.pipeline.as_ref()).map(|latest| latest.build);
         let waiting = self.newest_superseding_waiter(name, lock, build, options);
-        // A request that overrides may be an urgent fix with any number, so it is never superseded.
+        // An override bypasses all freezes and the build order, because it may be an urgent fix
+        // with any build number.
         if let Some(newest) = granted.max(waiting)
             && newest > build
             && !options.overrides()
@@ -234,8 +235,9 @@ impl Machine {
         }
     }
 
-    /// Returns the tickets and leases of the waiting builds that `build` supersedes. `options` is
-    /// `None` if that build already holds the lock.
+    /// Returns the queue tickets and leases of the waiters that must leave the queue because the
+    /// build number `build` supersedes theirs. `options` is `None` if that build already holds the
+    /// lock.
     fn superseded_waiters(
         &self,
         sequence: &BuildSequence,
@@ -247,8 +249,8 @@ impl Machine {
         let Some(builds) = lock.builds(sequence.pipeline.as_ref()) else { return superseded };
 
         for &(waiting_build, ticket) in &builds.waiting {
-            // An older build that bypasses a freeze may be an urgent fix, so its options can spare
-            // it. At older feature levels, a build supersedes all others, even newer ones.
+            // An older build that bypasses a freeze may be an urgent fix, so `is_superseded_by` may
+            // let it stay. At older feature levels, a build supersedes all others, even newer ones.
             let is_superseded = if self.rules().supersedes_only_older_builds() {
                 waiting_build < build
                     && self
@@ -325,15 +327,16 @@ impl Machine {
         let pipeline = options.pipeline.as_ref();
         let sequence = BuildSequence::new(&lease.name, pipeline);
 
-        // The stored number rejects older builds, so only an override may lower it. Older feature
-        // levels store the number of every grant.
+        // The stored number rejects older builds, so only a request that overrides the build order
+        // may lower it. Older feature levels store the number of every grant, even a lower one.
         let is_older = self.newest_build_of(&lease.name, pipeline) > Some(build);
         if is_older && !options.overrides() && ctx.rules.stores_builds_on_claim() {
             return;
         }
 
         self.keep_build(lock_slot, &sequence, build, lease_id, ctx);
-        // `None` says that this build holds the lock already, so no freeze blocks it.
+        // Older feature levels end no waiters here. `None` says that this build holds the lock
+        // already, so no freeze blocks it.
         if ctx.rules.supersedes_only_older_builds() {
             self.end_superseded(&sequence, build, None, ctx);
         }

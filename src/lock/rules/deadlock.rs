@@ -138,12 +138,13 @@ impl Machine {
         }
 
         // The search evaluates permits against the current limit, so it does not apply to a request
-        // that changes the limit.
+        // that changes the limit. Without a slot (`None`), `lock_of` finds the lock by name.
         if claims.iter().any(|claim| self.lock_of(claim, None).other_limit(claim.mode).is_some()) {
             return Ok(());
         }
 
-        // A request without options has the lowest rank, so all waiters are ahead of it.
+        // The rank orders a queue, and the ticket is the place that a claim would get in it. A
+        // request without options has the lowest rank, so all waiters are ahead of it.
         let rank = if request.options().is_some() { Some(self.rank(request)) } else { None };
         let edges = claims.iter().map(|claim| {
             let lock_slot = self.locks().find(&claim.name);
@@ -158,8 +159,8 @@ impl Machine {
                 ticket,
             }
         });
-        // `None`: no lease is being handed over to the target.
-        CycleSearch::new(self, target, None).run(edges)
+        let handed_over_lease = None;
+        CycleSearch::new(self, target, handed_over_lease).run(edges)
     }
 
     /// Rejects a hand-over after which the new holder would wait for itself.
@@ -272,9 +273,10 @@ impl<'a> CycleSearch<'a> {
         }
     }
 
-    /// Searches breadth-first from the edges of the target. Returns `Deadlock` if they lead back to
-    /// the target.
+    /// Searches the wait-for graph breadth-first from the edges of the target, which is the session
+    /// or named holder to check. Returns `Deadlock` if they lead back to the target.
     fn run<'w>(mut self, edges: impl Iterator<Item = WaitForEdge<'w>>) -> Result<(), Rejection> {
+        // These edges start at the target, so they have no predecessor in `visits`.
         for edge in edges {
             self.follow(&edge, None)?;
         }
@@ -298,7 +300,8 @@ impl<'a> CycleSearch<'a> {
         Ok(())
     }
 
-    /// Visits the nodes that a claim waits for. Returns `Deadlock` if the target is among them.
+    /// Visits the nodes that a claim waits for. Returns `Deadlock` if the target, at which the
+    /// search began, is among them. `predecessor` is the index in `visits` of the claim's node.
     fn follow(
         &mut self,
         edge: &WaitForEdge<'_>,
@@ -307,7 +310,7 @@ impl<'a> CycleSearch<'a> {
         for lease_id in self.blocking_leases(edge) {
             let Some(lease) = self.machine.live_lease(lease_id) else { continue };
 
-            // A lease that is being handed over counts as the target's already.
+            // A hand-over is checked before it happens, so its lease counts as the target's.
             let (node, owner) = match self.heir {
                 Some((handed_over, owner)) if handed_over == lease_id => (Some(self.target), owner),
                 Some(_) | None => (self.machine.node_of(lease), &lease.owner),
@@ -346,6 +349,7 @@ impl<'a> CycleSearch<'a> {
         let Some(lock) = machine.locks().at(lock_slot).must_exist() else { return Vec::new() };
 
         // Take one waiter more than the limit allows, to detect that it is exceeded.
+        // A claim without a ticket would join the end of the queue, behind all waiters.
         let ahead: Vec<LeaseId> = lock
             .queue
             .iter()

@@ -45,8 +45,8 @@ impl Decision {
 }
 
 impl Machine {
-    /// Makes the decision for a new request. `lock_slot` is the slot of its only lock, if
-    /// the caller knows it.
+    /// Makes the decision for a new request. `lock_slot` is the position of its only lock in the
+    /// lock table, if the caller has looked it up.
     pub(crate) fn decide(
         &self,
         request: &Acquire,
@@ -57,8 +57,8 @@ impl Machine {
         if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.known_session(session_id)?;
         }
-        // Such a request may only join a grant that its named holder already has. It must not
-        // create a lease that never expires unless a client has asked for that.
+        // A request with `only_if_held` may only join a grant that its named holder already has. If
+        // it specifies no TTL and the holder has none, it could keep the lock forever.
         if request.only_if_held() {
             self.check_holder_has_locks(request)?;
             self.check_has_expiry(request)?;
@@ -99,6 +99,7 @@ impl Machine {
     }
 
     /// Decides from the state of the locks whether the request is granted immediately or queued.
+    /// `lock_slot` is the slot of its only lock, if the caller has looked it up.
     fn decide_locks(
         &self,
         request: &Acquire,
@@ -111,7 +112,8 @@ impl Machine {
         if request.is_freeze() {
             self.check_freeze_capacity()?;
         }
-        // A scheduled job must not run twice, even if one of its machines has an older client.
+        // A tick is one run of a scheduled job. Older clients request a minimum hold time instead,
+        // and must not repeat a tick that a newer client has run.
         self.check_no_recent_tick(request)?;
 
         // A take-over does not wait for the holders or the queue, so it has its own conditions.
@@ -179,15 +181,16 @@ impl Machine {
         lock.unwrap_or(Lock::free())
     }
 
-    /// Decides whether a claim is granted or queued, from the holders of its lock, its queue and
-    /// the freezes that cover it.
+    /// Decides whether a claim (one lock of a request) is granted or queued, from the holders of
+    /// its lock, its queue and the freezes that cover it.
     fn decide_claim(
         &self,
         request: &Acquire,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        // A named holder that has the lock would otherwise wait for itself.
+        // The anchor is the lease with which the named holder already has the lock. The claim joins
+        // it, or the holder would wait for itself.
         if self.anchor_for(request, claim).is_some() {
             return self.decide_join(request, claim, lock);
         }
@@ -197,8 +200,10 @@ impl Machine {
         // A new request must not overtake a waiter, or get a lock that a lock-delay or a minimum
         // hold has closed. One that names another permit limit has to queue to change the limit.
         let is_frozen = self.table().is_frozen(&claim.name, request.options());
+        // `NextWaiter::New` means that the queue is empty, or that freezes block all its waiters.
+        let known_unblocked = None;
         let is_available = !is_frozen
-            && self.next_waiter(lock, None) == NextWaiter::New
+            && self.next_waiter(lock, known_unblocked) == NextWaiter::New
             && lock.extras().closed_until.is_none()
             && lock.other_limit(claim.mode).is_none()
             && lock.is_compatible(claim.mode);
@@ -230,8 +235,9 @@ impl Machine {
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
         self.check_join_build_order(request, &claim.name)?;
-        // A join skips the queue. It is delayed only by a lock-delay or, for a request for any of
-        // several locks, by another command of the holder that uses this one.
+        // A join skips the queue. `joined_by` returns the lease to join, unless the join has to
+        // wait: for a lock-delay or, in a request for any of several locks, for another command of
+        // the holder that uses this lock.
         if self.joined_by(request, claim).is_some() {
             return Ok(Decision::Grant);
         }

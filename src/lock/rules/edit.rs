@@ -27,6 +27,8 @@ impl Machine {
             return Err(Rejection::LeaseUnknown);
         }
 
+        // The reason is stored in the metadata. `edit.end` keeps or removes the maximum hold time,
+        // or sets it counting from now.
         let metadata = match &edit.reason {
             Some(reason) => lease
                 .metadata
@@ -35,8 +37,8 @@ impl Machine {
             None => lease.metadata.clone(),
         };
 
-        // All leases of a session's grant share one maximum hold time, whereas each lease of a
-        // named holder has its own.
+        // Several leases can share one grant. In a session they also share one maximum hold time,
+        // whereas each lease of a named holder has its own.
         let now = self.now();
         if lease.session_id().is_some()
             && let Some(lock) = self.locks().at(lease.lock).must_exist()
@@ -103,7 +105,8 @@ impl Machine {
         let event = EventKind::LeaseChanged { lease_id, name: name.clone(), notice };
         self.emit_for_lock(lock_slot, &name, event, ctx);
 
-        // A removed exception blocks more locks, and an added one unblocks some.
+        // A removed exception blocks more locks, so waiters may now skip the multi-lock requests
+        // that need them. An added exception unblocks locks, whose waiters can be granted.
         if has_new_exceptions && let Some(covered) = name.frozen() {
             self.skip_blocked_requests(covered, ctx);
             self.grant_waiters(&name, ctx);

@@ -56,9 +56,9 @@ impl Machine {
     /// keeps it held without expiry if the report asks for that. A rejection concerns only this
     /// lease, and the caller continues with the others of the report.
     ///
-    /// After `Stopped`, a part of the work may still be running, so the lock-delay applies.
-    /// `check_may_fail` rejects a lease under which no client can have worked, or that cannot be
-    /// kept as the report asks.
+    /// After `Stopped`, a part of the work may still be running, so the lock-delay applies. After
+    /// `Failed`, the work has ended by itself. `check_may_fail` rejects a lease under which no
+    /// client can have worked, or that cannot be kept as the report asks.
     fn fail_lease(
         &mut self,
         lease_id: LeaseId,

@@ -76,7 +76,8 @@ impl Machine {
     ) -> Vec<(SlotId, LockName)> {
         let mut affected = Vec::new();
 
-        // The waiters that a freeze has blocked are in the queues of the locks that it covers.
+        // A freeze is stored as a lock with a reserved name, for which `frozen` returns the lock or
+        // prefix that it covers. The waiters that it has blocked are in the queues there.
         if self.has_freezes()
             && let Some(covered) = name.frozen()
         {
@@ -93,7 +94,9 @@ impl Machine {
         // One command may grant only so many waiters, and defers the rest to a later `Advance`.
         // With an exhausted budget, defer without even selecting the next waiter.
         let mut is_deferred = ctx.grant_budget.is_exhausted() && self.table().is_awaited(lock_slot);
-        while !is_deferred && let Some(lease_id) = self.next_in_line(lock_slot, None) {
+        // No waiter has been checked against the freezes yet.
+        let known_unblocked = None;
+        while !is_deferred && let Some(lease_id) = self.next_in_line(lock_slot, known_unblocked) {
             let Some(lease) = self.live_lease(lease_id) else { break };
             let group = self.table().group(lease_id);
 
@@ -168,7 +171,9 @@ impl Machine {
         affected
     }
 
-    /// Turns one waiting lease into a held one. `grace_until` is set if its request is detached.
+    /// Turns one waiting lease into a held one. `grace_until` is set if its request is detached,
+    /// which means that no client connection waits for it. `is_in_group` marks a lease of a
+    /// multi-lock request.
     pub(crate) fn grant_waiter(
         &mut self,
         lease_id: LeaseId,
@@ -181,7 +186,8 @@ impl Machine {
         // A background waiter has no connection, and its grant counts as received.
         let is_attached = grace_until.is_none() || lease.is_background();
 
-        // The token is a dummy until it is certain that the waiter needs a new one.
+        // The token is a dummy until it is certain that the waiter needs a new one. The lease ends
+        // at `claim_until` unless its client has received the grant by then.
         let held = GrantState {
             claim_until: self.claim_deadline(lease, grace_until, is_in_group, ctx).map(Box::new),
             ..self.new_grant_state(Token::default(), lease.lifetime, lease.options(), ctx)
@@ -216,12 +222,13 @@ impl Machine {
         is_in_group: bool,
         ctx: &ApplyContext,
     ) -> Option<LeaseTime> {
-        // No client is expected to receive this grant.
+        // A background waiter is queued without a connection, so no client awaits this grant.
         if waiter.is_background() {
             return None;
         }
 
-        // The client is disconnected. Older feature levels give it a second grace period.
+        // `grace_until` is set while the client is disconnected. Older feature levels give it a
+        // second grace period.
         if grace_until.is_some() {
             let restarted = self.now().plus_ms(waiter.grace.ms());
             return if ctx.rules.continues_grace() { grace_until } else { Some(restarted) };
@@ -229,7 +236,7 @@ impl Machine {
 
         // The client of a multi-lock request receives its grants through an attach, which fails if
         // one of them has ended. The grants are unclaimed until then, so that the remaining locks
-        // do not stay held.
+        // do not stay held. Even a client without a grace period needs time for that attach.
         if is_in_group && ctx.rules.claims_groups_atomically() {
             return Some(self.now().plus_ms(waiter.grace.ms().max(GRACE_MS_DEFAULT)));
         }

@@ -48,13 +48,16 @@ impl Machine {
 
         // No waiter is granted in between, so the lock passes directly to the successor.
         let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
-        self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);
+        let reason_text = None;
+        self.end_lease(hand_over.lease_id, EndReason::HandedOver, reason_text, ctx);
 
         let held = self.new_grant_state(token, hand_over.lifetime, options.as_ref(), ctx);
         let mut extras = LeaseExtras::with_options(options);
         if let Some(holder) = &hand_over.holder {
             self.open_holder(&holder.id, holder.ttl, core::slice::from_ref(&claim));
+            // A pinned lease does not expire with its holder's TTL.
             let is_pinned = holder.ttl == NewHolderTtl::Exempt;
+            // Only a lease that waits without a connection is in the background.
             let is_background = false;
             let role = HolderRole::persistent(is_pinned, is_background);
             extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));

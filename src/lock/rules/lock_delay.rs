@@ -56,6 +56,7 @@ impl Machine {
         if until <= self.now() {
             self.reopen(name, ctx);
         } else {
+            // A time in the future is the lock-delay that a force release has requested.
             self.set_closed_until(lock_slot, name, until);
             self.record_lock_delay(name, until);
         }

@@ -77,7 +77,7 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) {
         // Without a fencing token there can be no grant. The caller has checked that one is left,
-        // but other leases may have ended since.
+        // so this return is only a safeguard.
         let Some(token) = self.next_token() else { return };
         let lease_id = ended_id.of_placeholder();
 
@@ -85,13 +85,15 @@ impl Machine {
         let metadata = Metadata::try_from(reason).unwrap_or_default();
         // No client works under a placeholder, so its expiry must not close the lock.
         let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(lease_id) };
+        let options = None;
         let held = GrantState {
             expires_at: Some(until),
-            ..self.new_grant_state(token, LeaseLifetime::Forever, None, ctx)
+            ..self.new_grant_state(token, LeaseLifetime::Forever, options, ctx)
         };
         let extras = LeaseExtras { is_placeholder: true, ..LeaseExtras::default() }.boxed();
         let placeholder = Lease { metadata, extras, ..Lease::granted(&claim, &ended.owner, held) };
 
+        // No other lock is granted atomically with this one.
         let is_in_group = false;
         self.start_grant(lease_id, placeholder, is_in_group, ctx);
         if let Some(account) = account {

@@ -47,6 +47,7 @@ impl Machine {
             }
         }
 
+        // End the spare leases. `None` means that their events have no reason text.
         let mut affected = Vec::new();
         for &lease_id in spare {
             let Some(lease) = self.group_member(lease_id) else { continue };
@@ -130,8 +131,8 @@ impl Machine {
     }
 
     /// Handles a duplicate or an attach by returning the current state of all leases of the
-    /// request. If any of them has ended, none of the others is claimed. `attaches` marks the
-    /// waiter as connected.
+    /// request. Returning a grant claims it, that is, records that its client knows of it. If any
+    /// lease has ended, none of the others is claimed. `attaches` marks the waiter as connected.
     pub(crate) fn resume(
         &mut self,
         lease_id: LeaseId,
@@ -158,6 +159,7 @@ impl Machine {
             match self.resume_one(member_id, attaches, ctx)? {
                 Outcome::Granted(grant) => grants.extend(grant.into_vec()),
                 Outcome::Queued(position) => positions.extend(position.into_vec()),
+                // `resume_one` has another outcome only if the state is corrupt.
                 outcome => return Ok(outcome),
             }
         }

@@ -29,8 +29,8 @@ impl Machine {
             return None;
         }
 
-        // Scan the shorter list. Both scans find the lowest lease id, which is the one stored in
-        // the holder set.
+        // Scan the shorter list. Several leases can share the grant, and the holder set has only
+        // the lowest id of those, so both scans find the same lease.
         let session_leases = &self.sessions().open.get(&session_id).must_exist()?.leases;
         if lock.holders.len() < session_leases.len() {
             let holders = self.table().holders(lock).map(|(_, lease_id)| lease_id);
@@ -63,7 +63,8 @@ impl Machine {
         let holder = self.live_lease(holder_id).ok_or(Rejection::LeaseUnknown)?;
         let held = holder.held().must_exist().ok_or(Rejection::LeaseWaiting)?;
 
-        // The client now works under the grant, even if it never claims the first lease.
+        // A grant that its client has not received yet is unclaimed, and ends at `claim_until`. The
+        // client now works under the grant, even if it never claims the first lease.
         let was_unclaimed = held.claim_until.is_some();
         let held = GrantState { renewed_at: self.now(), claim_until: None, ..*held };
 

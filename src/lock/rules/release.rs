@@ -30,9 +30,9 @@ impl Lease {
 }
 
 impl Machine {
-    /// Extends the deadline of a lease; it is never shortened (P3). A renewal also claims an
-    /// unclaimed grant. It proves that the client is alive, so it renews the lease's session or
-    /// named holder too.
+    /// Extends the deadline of a lease; it is never shortened (P3 in `docs/guarantees.md`). A grant
+    /// is unclaimed until its client has received it, which a renewal confirms. A renewal also
+    /// proves that the client is alive, so it renews the lease's session or named holder too.
     pub(crate) fn renew(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> CommandResult {
         let lease_slot = self.leases().find(lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
         let lease = self.leases().at(lease_slot).must_exist().ok_or(Rejection::LeaseUnknown)?;
@@ -41,7 +41,8 @@ impl Machine {
         let session_id = lease.session_id();
         let is_named = lease.holder().is_some();
 
-        // A command cannot renew beyond the maximum hold time of the lease whose grant it joined.
+        // A running command can share the grant of its named holder's persistent lease, and then
+        // cannot renew beyond the maximum hold time of that lease.
         let deadline = earlier(lease.own_deadline(self.now()), self.renewal_limit(lease));
         self.extend_lease(lease_slot, lease_id, deadline);
 
@@ -73,18 +74,20 @@ impl Machine {
             };
         };
 
-        // If a multi-lock request was granted but its client has not claimed the grants, it does
-        // not know of them, and is cancelling the whole request. Older feature levels end only one.
+        // Only a lease of a multi-lock request has a `membership`. If its client has not received
+        // (claimed) the grants yet, it is cancelling the whole request. Older feature levels end
+        // only this lease.
         let cancels_request = lease.membership().is_some()
             && lease.is_unclaimed()
             && ctx.rules.claims_groups_atomically();
         let other_grants = if cancels_request { self.unclaimed_with(lease_id) } else { Vec::new() };
 
-        let Some(ended) = self.end_request(lease_id, EndReason::Released, None, ctx) else {
+        let reason_text = None;
+        let Some(ended) = self.end_request(lease_id, EndReason::Released, reason_text, ctx) else {
             return Err(self.lease_gone(lease_id));
         };
         for other_id in other_grants {
-            self.end_request(other_id, EndReason::Released, None, ctx);
+            self.end_request(other_id, EndReason::Released, reason_text, ctx);
         }
         Ok(Outcome::Released(ended))
     }
@@ -135,8 +138,8 @@ impl Machine {
             Some(lock_delay) => self.now().plus_ms(lock_delay.ms()),
             None => self.last_use_of(&targets, ctx.rules).unwrap_or(self.now()),
         };
-        // The account that loses the lock pays for it while it is closed, except at older feature
-        // levels.
+        // While the lock is closed, it counts against the quota of the account that loses it,
+        // except at older feature levels.
         let account = if ctx.rules.charges_forced_delays() {
             targets.iter().find_map(|lease_id| self.charged_to(&QuotaItem::Lease(*lease_id)))
         } else {
@@ -228,7 +231,8 @@ impl Machine {
                 } else {
                     usize::MAX
                 };
-                // A grant ends with all its leases, so the last one may exceed the limit.
+                // A grant ends with all its leases, so the last one may exceed the limit. The
+                // remaining grants need another force release. Even a limit of 0 ends one grant.
                 for (token, first_id) in self.table().holders(lock) {
                     if leases.len() >= limit.max(1) {
                         break;
@@ -287,12 +291,12 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
         let (lease, account) = self.remove_lease(lease_id)?;
-        if let Some(link) = lease.link() {
-            self.record_holder_lease_end(link, &lease, end_reason);
+        if let Some(holder_link) = lease.link() {
+            self.record_holder_lease_end(holder_link, &lease, end_reason);
         }
 
         // Several leases of a session or named holder can share one grant. The lock may have to
-        // stay unavailable for a lock-delay, or for the rest of a minimum hold.
+        // stay unavailable (closed) for a lock-delay, or for the rest of a minimum hold.
         let grant_continues = self.grant_continues(&lease);
         let placeholder_until =
             self.close_after(lease_id, &lease, end_reason, grant_continues, account, ctx);
@@ -312,7 +316,8 @@ impl Machine {
 
         // Other clients see grants, not leases. For them nothing ends until the last lease does.
         if grant_continues {
-            // A kept lease, which held the lock after a failure, has left its named holder.
+            // A kept lease held the lock after a failure. It has no named holder, through which
+            // `leave_grant` finds the remaining leases.
             if lease.is_kept() {
                 self.leave_kept_grant(lease_id, &lease, ctx);
             } else {
@@ -353,7 +358,8 @@ impl Machine {
 
     /// Closes the lock of a lease that has just ended, for its lock-delay or the rest of its
     /// minimum hold time. Returns the end of the minimum hold instead if a placeholder has to keep
-    /// it.
+    /// it. `grant_continues` is set if other leases still hold the same grant, and `account` is the
+    /// one whose quota paid for the lease.
     fn close_after(
         &mut self,
         lease_id: LeaseId,
@@ -364,7 +370,8 @@ impl Machine {
         ctx: &ApplyContext,
     ) -> Option<LeaseTime> {
         // Except in a session, the remaining leases inherit the minimum hold. Closing the lock for
-        // it would keep a holder's next commands from joining, at the levels that check joins.
+        // it would keep a holder's next commands from joining the grant, at the feature levels at
+        // which a join must wait for a closed lock.
         let is_inherited =
             grant_continues && lease.session_id().is_none() && self.rules().checks_joins();
 

@@ -28,6 +28,7 @@ impl Machine {
         let fingerprint = open.fingerprint();
         let original =
             self.find_original(open.request_id, Subject::Session(session_id), fingerprint)?;
+        // No other effect is possible: `find_original` rejects the id of another kind of request.
         if let Some(RequestEffect::Created(Subject::Session(original_id))) = original {
             return self.describe_session(original_id).map(Outcome::SessionOpened);
         }
@@ -86,8 +87,9 @@ impl Machine {
         let lock_slots: Vec<(LeaseId, SlotId)> =
             leases.iter().filter_map(|id| Some((*id, self.live_lease(*id)?.lock))).collect();
         let mut affected: BTreeMap<LockName, SlotId> = BTreeMap::new();
+        let reason_text = None;
         for (lease_id, lock_slot) in lock_slots {
-            if let Some(ended) = self.end_lease(lease_id, end_reason, None, ctx) {
+            if let Some(ended) = self.end_lease(lease_id, end_reason, reason_text, ctx) {
                 affected.insert(ended.name, lock_slot);
             }
         }
@@ -100,11 +102,11 @@ impl Machine {
         });
         self.emit(EventKind::SessionEnded { session_id }, ctx);
 
-        // Waiters are granted only now, so that the ending session gets no lock. Ending the leases
-        // has taken some of the time that the command has for grants. The slots stay valid
-        // throughout the loop, because nothing creates a new lock.
-        // `ends_per_grant` ends cost as much as one grant.
+        // The grant budget bounds the work of one command, so the ended leases count against it:
+        // `ends_per_grant` of them cost as much as one grant.
         ctx.grant_budget.reduce(leases.len() / self.limits().ends_per_grant.max(1));
+        // Waiters are granted only now, so that the ending session gets no lock. The slots stay
+        // valid throughout the loop, because nothing creates a new lock.
         for (name, lock_slot) in &affected {
             self.grant_waiters_at(*lock_slot, name, ctx);
         }

@@ -19,7 +19,8 @@ impl Machine {
     /// Decides whether a take-over is granted immediately, or waits until the previous holders can
     /// no longer be working.
     ///
-    /// A take-over revokes the holders of a lock and goes to the front of its queue.
+    /// A take-over revokes the holders of a lock. It is granted if the decision has `is_open`, and
+    /// otherwise goes to the front of the queue.
     pub(crate) fn decide_take_over(
         &self,
         request: &Acquire,
@@ -31,8 +32,8 @@ impl Machine {
         // unless it may wait.
         self.check_limit_and_build(request, claim, lock)?;
 
-        // One command revokes a bounded number of grants, which may not be all of them. A take-over
-        // does not bypass freezes either.
+        // One command revokes a bounded number of grants. If holders would remain, or a freeze
+        // blocks the request, the take-over is rejected and revokes nobody.
         let targets = self.force_targets(&claim.name, ForceTarget::All, self.rules());
         let last_holder = self.table().holders(lock).next_back();
         let revokes_all = last_holder.is_none_or(|(_, lease_id)| targets.contains(&lease_id));
@@ -64,6 +65,7 @@ impl Machine {
     /// Revokes the holders of the lock, then grants or queues the request.
     ///
     /// `is_open` is false if the request must wait, because the old holders may still be working.
+    /// `only_lock` is the lock as the caller has looked it up, which saves a second lookup.
     pub(crate) fn take_over(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -86,7 +88,8 @@ impl Machine {
             self.end_lease(lease_id, EndReason::Forced, Some(&take_over.reason), ctx);
         }
 
-        // Grant before reopening the lock, so that no waiter gets it first.
+        // The lock may be in a lock-delay or a minimum hold, which the take-over ends. Grant before
+        // reopening the lock, so that no waiter gets it first.
         let outcome = self.grant_immediately(request, only_lock, ctx);
         self.set_reopen_time(&claim.name, self.now(), ctx);
         self.grant_waiters(&claim.name, ctx);

@@ -62,6 +62,7 @@ impl JobStart {
             .saturating_add(u64::from(last_tick == Tick::OfNextPeriod));
 
         match own_period.cmp(&taken_period) {
+            // The last run was early and took the tick of the next period, so this one has passed.
             Ordering::Less => None,
             // The tick of this period has run. The start is early for the next one if it comes almost
             // a whole period after the last run.
@@ -125,6 +126,7 @@ impl Machine {
         }
 
         // Ticks outlive their leases, so without a limit they could grow the state without bound.
+        // They are counted separately, but reuse the limit of leases and its rejection.
         let limit = self.limits().leases_max;
         if self.tick_count().saturating_add(self.new_ticks(request)) > limit {
             return Err(Rejection::LeasesFull { limit: count(limit) });
@@ -138,8 +140,8 @@ impl Machine {
                     self.start_tick(claim, start, tick);
                 }
             }
-            // A start never waits. As for any acquire, a wait makes the rejection final: a delayed
-            // copy of the request cannot take the lock, and the tick, without its client.
+            // A start never waits, but as for any acquire that asks to wait, its rejection is
+            // recorded. A delayed copy then cannot take the lock, and the tick, without its client.
             Err(Rejection::LockHeld(_) | Rejection::Frozen(_)) if request.wait > Wait::NONE => {
                 self.record_without_lease(request, first, EndReason::WaitTimeout);
             }
@@ -202,10 +204,13 @@ impl Machine {
         }
 
         for claim in request.claims() {
-            let lock = self.lock_of(claim, None);
+            let known_slot = None;
+            let lock = self.lock_of(claim, known_slot);
+            // `tick` is the last run of a scheduled job under this lock.
             let Some(run) = &lock.extras().tick else { continue };
 
-            // A lock that is held or closed gets the ordinary rejection.
+            // A lock that is held, or closed by a lock-delay or a minimum hold, gets the ordinary
+            // rejection.
             let is_available = lock.holders.is_empty() && lock.extras().closed_until.is_none();
             let min_hold_end = run.granted_at.plus_ms(min_hold.ms());
             if is_available && min_hold_end > self.now() {
@@ -233,8 +238,8 @@ impl Machine {
         let Some(lease) = self.live_lease(claim.lease_id) else { return };
         let Some(token) = lease.token().must_exist() else { return };
 
-        // The record has to outlast the period whose tick the run takes. Older feature levels do
-        // not remember which that is.
+        // A slightly early start takes the tick of the next period, so its record has to outlast
+        // that period too. Older feature levels do not record that a start was early.
         let is_early = tick == Tick::OfNextPeriod && self.rules().counts_early_ticks();
         let retention_ms = start.period.ms().saturating_mul(if is_early { 2 } else { 1 });
 

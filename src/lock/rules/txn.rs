@@ -144,6 +144,7 @@ impl Machine {
         let link = self.link_for_bound_leases(txn)?;
         let plan = self.plan_ops(txn, ctx.rules)?;
         let grants = plan.iter().filter(|planned| matches!(planned.effect, TxnEffect::Grant(_)));
+        // The event of each grant says whether other locks were granted atomically with it.
         let is_in_group = grants.count() > 1;
 
         // A put on the reserved name of a freeze can grant waiters, which changes the state that
@@ -155,7 +156,7 @@ impl Machine {
                 (TxnEffect::Grant(put), overwritten) => {
                     self.put(&op.name, put, overwritten, link.as_ref(), is_in_group, ctx)
                 }
-                // A write emits no event, like a renewal.
+                // A write continues the grant under its token, and emits no event, like a renewal.
                 (TxnEffect::Write { payload, ttl }, Some(lease_id)) => {
                     let token = self.write_payload(lease_id, payload, ttl);
                     token.map_or(TxnOpResult::Unchanged, TxnOpResult::Continued)
@@ -164,7 +165,8 @@ impl Machine {
                     if let Some(lease) = self.leases().get(&lease_id) {
                         released.push((lease.lock, &op.name));
                     }
-                    match self.end_lease(lease_id, EndReason::Released, None, ctx) {
+                    let reason = None;
+                    match self.end_lease(lease_id, EndReason::Released, reason, ctx) {
                         Some(LeaseEnd { token: Some(token), .. }) => TxnOpResult::Released(token),
                         Some(_) | None => TxnOpResult::Unchanged,
                     }
@@ -250,7 +252,8 @@ impl Machine {
 
         // Collect the freezes over the held locks. The edge of a lock is its own name or longest
         // prefix in the freeze index, so locks with the same edge have the same freezes. A thousand
-        // freezes may cover one, so each loop examines a bounded number of edges.
+        // freezes may cover one, so each loop examines a bounded number of edges. The locks under
+        // further edges stay blocked.
         let freeze_index = &self.table().freeze_index;
         let mut bypassed: BTreeSet<Token> = BTreeSet::new();
         let mut exempt_edges: BTreeSet<LockName> = BTreeSet::new();
@@ -318,7 +321,8 @@ impl Machine {
     }
 
     /// Returns the state of an existing lock as a transaction sees it: held with a payload, free to
-    /// be acquired now, or `Other`, which a transaction may not modify.
+    /// be acquired now, or `Other`, which a transaction may not modify. The freezes in `bypassed`
+    /// do not keep the lock from being free.
     pub(crate) fn key_of<'a>(
         &'a self,
         name: &LockName,
@@ -335,10 +339,12 @@ impl Machine {
             return KeyState::Other(Some(lock));
         }
 
-        // A put must not overtake a waiter (P8). Waiters that a freeze blocks do not count, except
-        // at older feature levels.
+        // A put must not overtake a waiter (P8 in `docs/guarantees.md`). Waiters that a freeze
+        // blocks do not count, except at older feature levels.
         let is_next = if self.rules().skips_blocked_waiters() {
-            self.next_waiter(lock, None) == NextWaiter::New
+            let known_unblocked = None;
+            // `New` means that no waiter is eligible, so a new request would be next.
+            self.next_waiter(lock, known_unblocked) == NextWaiter::New
         } else {
             lock.queue.is_empty()
         };
@@ -354,8 +360,8 @@ impl Machine {
             return Err(Rejection::TransactInvalid);
         }
 
-        // Check the preconditions. A client that holds a key under a freeze is already working, and
-        // may bypass that freeze.
+        // Check the preconditions. A key is a lock with a payload. A freeze blocks only new work,
+        // so a client that already holds a key under it bypasses it.
         let bypassed = self.bypassed_by(txn, rules);
         let mut cost = TxnCost::default();
         let mut plan = Vec::with_capacity(txn.ops.len());
@@ -422,9 +428,9 @@ impl Machine {
         is_in_group: bool,
         ctx: &mut ApplyContext,
     ) -> TxnOpResult {
-        // The plan has counted the fencing tokens, but an earlier put on a freeze may have used up
-        // more, by granting waiters.
-        // The token is taken first, so that the old lease stays if none is left.
+        // The plan has counted the fencing tokens, but an earlier put on the reserved name of a
+        // freeze may have used up more, by granting waiters. The token is taken first, so that the
+        // old lease stays if none is left.
         let Some(token) = self.next_token() else { return TxnOpResult::Unchanged };
 
         // A put that keeps the TTL continues with the deadline of the lease that it overwrites.
@@ -433,7 +439,8 @@ impl Machine {
             && let Some(old) = self.leases().get(&old_id)
         {
             old_expiry = (old.attached().and_then(|attached| attached.ttl), old.deadline());
-            self.end_lease(old_id, EndReason::Overwritten, None, ctx);
+            let reason = None;
+            self.end_lease(old_id, EndReason::Overwritten, reason, ctx);
         }
         let now = self.now();
         let (ttl, expires_at) = match put.ttl {
@@ -462,9 +469,10 @@ impl Machine {
         };
         // The TTL is stored with the payload, where a write can change it, so the lease has no
         // lifetime or hold limits of its own.
+        let options = None;
         let held = GrantState {
             expires_at,
-            ..self.new_grant_state(token, LeaseLifetime::Forever, None, ctx)
+            ..self.new_grant_state(token, LeaseLifetime::Forever, options, ctx)
         };
         let lease =
             Lease { metadata, extras: extras.boxed(), ..Lease::granted(&claim, &put.owner, held) };
@@ -497,8 +505,8 @@ impl KeyState<'_> {
         let (lease_id, old_payload) = match self {
             Self::Free => (None, None),
             Self::Held { lease_id, attached, .. } => (Some(*lease_id), Some(&attached.payload)),
-            // The lock is held without a payload, waited for, closed or frozen. A transaction may
-            // test that, but not change it.
+            // The lock is held without a payload, waited for, in a lock-delay or frozen. A
+            // transaction may test that, but not change it.
             Self::Other(_) if *mutation == Mutation::Nothing => (None, None),
             Self::Other(_) => return None,
         };

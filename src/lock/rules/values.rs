@@ -30,6 +30,7 @@ impl Machine {
         }
         let lock_slot = lease.lock;
 
+        // `None` deletes the value, and succeeds even if the lock has none.
         let Some(value) = value else {
             self.clear_value(lock_slot, name, ctx);
             return Ok(Outcome::ValueSet(None));

@@ -167,12 +167,13 @@ impl Machine {
 
     /// Returns the keys of all rows other than `Meta`, locks and leases, in order.
     pub(crate) fn other_keys(&self) -> impl Iterator<Item = RowKey> {
-        // That row exists only after the first write of a system record.
+        // The row `RecordRevision` exists only after the first write of a system record.
         let has_record_revision = self.records().revision > Revision(0);
         let holders = self.named_holders();
         let delayed_holders = holders.iter().filter(|(_, holder)| holder.delay_until.is_some());
 
-        // The index of deferred locks is ordered by time, and the rows by name.
+        // These locks have grants that are deferred to an `Advance`. Their index is ordered by
+        // time, and the rows by name.
         let mut deferred: Vec<LockName> =
             self.deadlines().deferred.iter().map(|(_, name)| name.clone()).collect();
         deferred.sort_unstable();
@@ -251,9 +252,11 @@ impl Machine {
             RowKey::HolderDelay(id) => {
                 self.named_holders().get(id)?.delay_until.map(RowValue::LockDelay)
             }
+            // The progress of granting the waiters under a prefix whose freeze has ended.
             RowKey::Thaw(prefix) => self.thaws().by_prefix.get(prefix).cloned().map(RowValue::Thaw),
 
-            // A lock and its optional parts.
+            // A lock and its optional parts. `Build` is for builds without a pipeline (`None`), and
+            // a tick is a period of a scheduled job.
             RowKey::Lock(name) => self.locks().get(name).map(lock_row),
             RowKey::Value(name) => self.extras_of(name)?.value.clone().map(RowValue::Value),
             RowKey::Build(name) => self.locks().get(name)?.newest_build(None).map(RowValue::Build),
@@ -261,6 +264,7 @@ impl Machine {
                 let lock = self.locks().get(&sequence.name)?;
                 lock.newest_build(sequence.pipeline.as_ref()).map(RowValue::Build)
             }
+            // Exists if the last run took the tick of the period after its start.
             RowKey::EarlyTick(name) => {
                 self.extras_of(name)?.is_tick_early.then_some(RowValue::EarlyTick)
             }
@@ -268,6 +272,7 @@ impl Machine {
             RowKey::PermitLimit(name) => self.extras_of(name)?.new_limit.map(RowValue::PermitLimit),
             RowKey::MinHold(name) => self.extras_of(name)?.minimum_until.map(RowValue::MinHold),
             RowKey::LockDelay(name) => self.extras_of(name)?.delay_until.map(RowValue::LockDelay),
+            // Exists if a command ran out of budget, and left waiters to be granted later.
             RowKey::DeferredGrants(name) => {
                 self.extras_of(name)?.deferred_at.map(RowValue::DeferredGrants)
             }

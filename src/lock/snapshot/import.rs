@@ -173,7 +173,9 @@ impl RowsByKind {
         }
         let mut machine = Machine::with_meta(meta, limits);
 
-        // Locks come first, because most other rows refer to one.
+        // Locks come first, because most other rows refer to one. The strings start the error for a
+        // missing lock. A tick is one run of a scheduled job, and is early if the run started
+        // before the tick's period.
         machine.import_locks(self.locks);
         machine.import_parts(self.values, "a value refers", Machine::store_value)?;
         machine.import_builds(self.builds)?;
@@ -183,7 +185,8 @@ impl RowsByKind {
         machine.import_parts(self.ticks, "a row refers", Machine::store_tick)?;
         machine.import_early_ticks(self.early_ticks)?;
 
-        // These rows refer to no others.
+        // These rows refer to no others. A thaw is the unfinished granting after a lifted freeze.
+        // The archive has the last grants of each lock that have left the history.
         for (prefix, thaw) in self.thaws {
             machine.store_thaw(prefix, thaw);
         }
@@ -192,7 +195,8 @@ impl RowsByKind {
         machine.load_history(history);
         machine.import_records(self.records, self.record_revision.unwrap_or_default())?;
 
-        // A lease needs its session or named holder, and an account needs its items.
+        // A lease needs its session or named holder, and `accounts` says to whose quota each lease,
+        // session or other item counts, so those must exist.
         for (session_id, session) in self.sessions {
             machine.check_new_request(session.request_id)?;
             machine.add_session(session_id, session);
@@ -353,7 +357,8 @@ impl Machine {
         if lease.session_id().is_some_and(|session_id| self.sessions().get(session_id).is_none()) {
             return Err(invalid(format!("lease {lease_id:?} refers to a missing session")));
         }
-        // Such a token would be granted a second time (P2).
+        // New fencing tokens continue from the ceiling, so this one would be granted a second time
+        // (P2 in `docs/guarantees.md`).
         if lease.token() > Some(self.token_ceiling()) {
             return Err(invalid(format!(
                 "lease {lease_id:?} has a fencing token above the ceiling"
@@ -402,7 +407,8 @@ impl Machine {
 
                 let is_id_taken = match tombstone.effect() {
                     RequestEffect::Created(subject) => self.is_known(subject),
-                    // These request ids share one namespace with lease ids.
+                    // An operation on a named holder creates no lease. Its request id identifies
+                    // its result, and shares one namespace with lease ids.
                     RequestEffect::HolderResult(request_id) => self.is_lease_id(request_id),
                 };
                 if is_id_taken {

@@ -16,13 +16,14 @@ impl Machine {
     /// expiry is closed for the maximum TTL. Tokens continue above those of both states. Returns
     /// the number of locks closed.
     ///
-    /// `other` is the state of a member that has diverged, whose clients may still be working.
+    /// A closed lock cannot be acquired, as in a lock-delay. `other` is the state of a member that
+    /// has diverged, whose clients may still be working.
     pub fn protect(&mut self, other: &Self) -> u64 {
         self.raise_token_ceiling(other.token_ceiling());
 
         let mut closed_count = 0_u64;
         for (name, lock) in other.locks().iter() {
-            // No client works under a freeze.
+            // This name stores a freeze. No client's work depends on its lease.
             if name.frozen().is_some() {
                 continue;
             }

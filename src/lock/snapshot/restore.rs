@@ -25,7 +25,7 @@ impl Machine {
     /// Makes a restored state safe to use, whatever happened after the backup was taken:
     ///
     /// - Tokens continue above those of the backup and above `floor`. The caller chooses a floor
-    ///   above every token that was granted after the backup (P2).
+    ///   above every token that was granted after the backup (P2 in `docs/guarantees.md`).
     /// - Revisions jump as far as the tokens, so that a watcher of the old cluster sees a gap.
     /// - Every claimed grant, session and named holder gets its full TTL again, because the client
     ///   may have renewed it after the backup (P3).

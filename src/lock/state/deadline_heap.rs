@@ -100,7 +100,7 @@ impl DeadlineHeap {
         position
     }
 
-    /// Moves an entry down past all earlier ones.
+    /// Moves an entry down past all earlier ones. `earlier` orders entries with equal deadlines.
     fn sift_down(&mut self, mut position: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) {
         // If the last entry was removed, nothing has filled its position.
         let Some(entry) = self.entries.get(position).copied() else { return };

@@ -128,8 +128,9 @@ impl<K: Ord + Clone> DirtySlots<K> {
     /// Drains the marks of at most `at_most` keys, and returns these in order, with the slots of
     /// the items that exist. `find` returns the slot of the item with a key.
     ///
-    /// Deleted keys are drained first, so that no key is written twice. The oldest other marks
-    /// follow, because a new item is often deleted soon and then needs no write.
+    /// A key that was deleted and created again has two marks. Deleted keys are drained first and
+    /// take the other mark along, so that the key is written once. The oldest other marks follow,
+    /// because a new item is often deleted soon and then needs no write.
     pub(crate) fn take(
         &mut self,
         at_most: usize,
@@ -154,6 +155,7 @@ impl<K: Ord + Clone> DirtySlots<K> {
             self.first = self.first.saturating_add(1);
             taken.push((mark.key, Some(mark.slot_id)));
         }
+        // Marks are numbered consecutively from `first`, and `numbers` maps each slot to its mark.
         // Restarting at 0 keeps the numbers small.
         if self.live.is_empty() {
             self.first = 0;

@@ -91,8 +91,8 @@ impl Machine {
         let adapted = self.adapt_to_holder(request)?;
         let request = request.modified(&adapted);
 
-        // Persistent leases outlive their client. A second request for them updates them, and adds
-        // none.
+        // A persistent lease outlives its client, and expires with the holder's TTL. A second
+        // request for the same locks updates these leases, and adds none.
         let outcome = match self.existing_persistent_leases(&request) {
             Some(existing) => self.update_persistent_leases(&request, &existing, ctx)?,
             None => self.acquire(&request, ctx)?,
@@ -101,7 +101,8 @@ impl Machine {
             return Ok(outcome);
         }
 
-        // A separate outcome tells the leader to respond now, instead of waiting for the grant.
+        // A background request waits without a connection. A separate outcome tells the leader to
+        // respond now, instead of waiting for the grant.
         Ok(match outcome {
             Outcome::Queued(positions) => Outcome::QueuedInBackground(positions.into_vec()),
             outcome => outcome,
@@ -162,8 +163,9 @@ impl Machine {
         Ok(adapted)
     }
 
-    /// The claims of a valid request. A claim takes the mode in which its holder has or awaits the
-    /// lock, and a pool request that may only join claims only the holder's locks.
+    /// The claims (one for each lock) of a valid request. A claim takes the mode in which its named
+    /// holder has or awaits the lock, if that gives at least what it asks for. A pool request that
+    /// may only join its holder's grants (`only_if_held`) claims only the holder's locks.
     fn adapted_claims(&self, request: &Acquire) -> Result<Vec<Claim>, Rejection> {
         let mut claims = Vec::with_capacity(request.claims().len());
         for claim in request.claims() {
@@ -185,10 +187,11 @@ impl Machine {
             return Ok(claims);
         }
 
-        // If the holder has too few of the locks, all claims stay, so that `decide` can report a
-        // missing one.
+        // A claim has an anchor if it can join a grant of its holder. If the holder has too few of
+        // the locks, all claims stay, so that `decide` can report a missing one.
         let held = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
-        // The client identifies its grants by the first lease ids of the request.
+        // The remaining claims take the lease ids of the request's first claims, by which the
+        // client identifies its grants.
         let held = with_first_lease_ids(&claims, held);
         Ok(if held.len() < request.needed() { claims } else { held })
     }

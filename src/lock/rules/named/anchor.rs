@@ -121,7 +121,8 @@ impl Machine {
         }
 
         // A command that only inherited the name from its environment is independent of parallel
-        // ones. It joins only the command that encloses it, which may have ended or failed.
+        // ones. It joins only the command that encloses it, unless that has ended, or has failed
+        // and left its lease to keep the lock (`is_kept`).
         if let HolderRole::Inherited { enclosing } = role {
             let lease = self.leases().get(&enclosing?)?;
             return if lease.is_kept() { None } else { Some(lease) };

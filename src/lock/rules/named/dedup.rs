@@ -52,6 +52,7 @@ impl Machine {
         } else {
             self.release_holder(release, ctx)
         };
+        // If the dedup table is full, nothing is recorded: that must not prevent a release.
         if let Some(request_id) = release.request_id {
             self.record_holder_result(request_id, fingerprint, &outcome);
         }
@@ -86,6 +87,8 @@ impl Machine {
             return;
         }
 
+        // The retry of a release lists the ended leases again, up to a limit that bounds the entry.
+        // The retry of a renewal only needs to be recognized.
         let (ended, running_count) = match outcome {
             Outcome::HolderReleased { ended, running_count } => {
                 (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running_count)

@@ -75,6 +75,7 @@ impl Machine {
             return None;
         }
 
+        // A request that may not wait ends nothing: as the duplicate of a waiter, it is rejected.
         let ends_background_wait =
             lease.is_background() && !request.is_background() && request.may_wait();
         // Older feature levels do replace the background request.
@@ -98,8 +99,9 @@ impl Machine {
 
     /// Applies a duplicate to the persistent leases that it repeats.
     ///
-    /// Those are leases that the request's named holder already has or awaits. A duplicate is a new
-    /// request for them, whereas a retry has the ids of an earlier one.
+    /// Those are leases that the request's named holder already has or awaits, and that outlive
+    /// their client. A duplicate is a new request for them, whereas a retry has the ids of an
+    /// earlier one.
     pub(super) fn update_persistent_leases(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -149,8 +151,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Renews and claims held persistent leases. Unless the request is a retry, also replaces their
-    /// owner, metadata and maximum hold time.
+    /// Renews held persistent leases, and marks their grants as received by a client. Unless the
+    /// request is a retry, also replaces their owner, metadata and maximum hold time.
     fn update_held(
         &mut self,
         request: &Acquire,
@@ -162,7 +164,8 @@ impl Machine {
         let now = self.now();
         let rules = self.rules();
 
-        // A request that only joins, or that says nothing about its lifetime, removes no limit.
+        // Omitting the maximum hold time removes it, unless the request only uses locks that its
+        // holder already has, or specifies no TTL either.
         let keeps_end = request.only_if_held() || request.holder_ttl() == NewHolderTtl::Default;
         let end = match options.max_hold {
             Some(max_hold) => NewEnd::After(max_hold),
@@ -183,6 +186,7 @@ impl Machine {
                     });
                 });
             }
+            // The renewal also marks the grant as received.
             self.renew(lease_id, ctx)?;
 
             // Store the build number of this request. Older feature levels store that of the lease
@@ -195,7 +199,7 @@ impl Machine {
         }
 
         // A client adds the reported wait to its local lease deadline, and this request did not
-        // wait (P3).
+        // wait (P3 in `docs/guarantees.md`).
         let grants = leases.iter().filter_map(|lease_id| {
             let mut grant = self.grant(*lease_id).must_exist()?;
             grant.waited_ms = 0;
@@ -204,8 +208,9 @@ impl Machine {
         Ok(request.granted(grants))
     }
 
-    /// Updates waiting persistent leases, which keep their queue positions. Another job may still
-    /// wait for them, so they keep the later of the two deadlines.
+    /// Updates waiting persistent leases, which keep their queue positions. An earlier client of
+    /// the same named holder may still wait for them, so they keep the later of their own deadline
+    /// and the request's.
     fn update_waiting(
         &mut self,
         request: &Acquire,
@@ -218,8 +223,8 @@ impl Machine {
         let rules = self.rules();
 
         // A waiter is attached while a client is connected to it. The leader attaches this one
-        // next. If the request ends before that, the wait ends after the grace period. A background
-        // waiter needs no connection.
+        // next. If the request ends before that, the wait ends after the grace period, which is at
+        // least the default so that it covers a failover. A background waiter needs no connection.
         let is_detached = !request.is_background() && !self.table().attached.contains(&first_id);
         let grace_end = now.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
 
@@ -285,11 +290,12 @@ impl Lease {
         waiting.grace_until = grace_until;
 
         // A client adds the reported wait to its local lease deadline, so the grant must not report
-        // a longer wait than the latest of its clients had (P3).
+        // a longer wait than the latest of its clients had (P3 in `docs/guarantees.md`).
         self.acquired_at = now;
         self.restate(request, rules);
 
-        // A request that says nothing about its lifetime removes no limit.
+        // The request's options replace the waiter's. But if it specifies neither a TTL nor a
+        // maximum hold time, it says nothing about its lifetime, so the previous maximum stays.
         self.change_options(|own| {
             let old_max_hold = own.max_hold;
             *own = request.options().cloned().unwrap_or_default();
@@ -326,6 +332,7 @@ impl Lease {
             }
             ttl => ttl == NewHolderTtl::Exempt,
         };
+        // A background request waits without a connection and without a deadline.
         self.set_role(HolderRole::persistent(is_pinned, request.is_background()));
     }
 

@@ -36,6 +36,7 @@ impl Machine {
             // These fields are stored, and cannot be derived from the leases.
             rebuilt.row = holder.row;
             rebuilt.delay_until = holder.delay_until;
+            // The entry in the index of deadlines must be the holder's current deadline.
             rebuilt.indexed = rebuilt.deadline();
             ensure(
                 *holder == rebuilt,
@@ -66,7 +67,7 @@ impl Machine {
     /// Checks that a named holder uses a lock in one mode and with one grant (invariant 21).
     /// Commands that inherited the name from their environment are independent, and exempt.
     fn check_named_lease(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
-        // A bound lease is one with a payload that merely ends with the holder.
+        // A bound lease has a payload and ends with its named holder, but `holder` omits it.
         let is_bound = lease.holder().is_none();
         ensure(is_bound == lease.attached().is_some(), "payload and bound role do not match")?;
         // The rest applies only to persistent and command-scoped leases.
@@ -85,10 +86,12 @@ impl Machine {
             );
         };
 
+        // `JoinOnly` is the role of a waiter, and becomes `CommandScoped` when it joins a grant.
         ensure(
             lease.role() != Some(HolderRole::JoinOnly),
             "is held without having joined a grant",
         )?;
+        // The holder's grant is the one that a new command with its name would join.
         let token =
             self.own_lease(id, HolderRole::CommandScoped, &lease.name).and_then(Lease::token);
         ensure(
@@ -96,7 +99,8 @@ impl Machine {
             "named holder has two grants of the lock",
         )?;
 
-        // An older persistent lease is replaced only once a client has claimed the newer one.
+        // An older persistent lease is replaced only once a client has received (claimed) the grant
+        // of the newer one.
         if lease.is_persistent() && lease.is_claimed() {
             let is_only = self
                 .claimed_persistent_leases(id, &lease.name)

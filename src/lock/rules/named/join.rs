@@ -64,8 +64,8 @@ impl Lease {
             if let LeaseState::Held(held) = &mut self.state {
                 held.expires_at = earlier(held.expires_at, Some(end));
             }
-            // The end of a persistent anchor can be edited, so each renewal looks it up. Any other
-            // end is copied.
+            // Renewals must respect that end too. A persistent anchor's end can be edited, so each
+            // renewal looks it up (`renewal_limit`). Any other becomes this lease's own limit.
             if !anchor.is_persistent {
                 self.limit_hold(end);
             }
@@ -130,12 +130,15 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         let anchor = self.joined_by(request, claim).must_exist()?;
+        // The new lease inherits the anchor's grant, mode and limits.
         let inheritance = self.inheritance(anchor).must_exist()?;
 
         let state = LeaseState::Held(inheritance.grant.clone());
         let mut lease =
             self.new_lease(request, claim, lookup, LeaseExtras::of(request, claim), state);
-        lease.join(&inheritance, self.now(), None);
+        // The response delivers the grant, so the client needs no deadline to claim it.
+        let claim_until = None;
+        lease.join(&inheritance, self.now(), claim_until);
         // The holder exists, so this only applies the TTL of the request to it.
         self.open_holder_of(request);
         self.insert_lease(claim.lease_id, lookup, lease);
@@ -161,7 +164,8 @@ impl Machine {
     ) -> bool {
         let Some(lease) = self.live_lease(lease_id) else { return false };
         let Some(anchor) = self.anchor_of(lease) else { return false };
-        // The id of an enclosing lease is stored data, so that anchor need not be held.
+        // Only a held anchor can be joined. One that was looked up by the id of an enclosing lease
+        // has not been checked for that yet.
         let Some(inheritance) = self.inheritance(anchor) else { return false };
 
         let now = self.now();
@@ -191,8 +195,9 @@ impl Machine {
         let Some(holder) = self.named_holders().get(id) else { return };
         let mut waiters: Vec<LeaseId> = holder.at(name, LeaseStatus::Waits).collect();
         if self.rules().checks_joins() {
-            // Only one request for any of several locks gets an idle one, and that has to be the
-            // first in the queue. Older feature levels let all of them join.
+            // A command that requests any of several locks (a pool) joins only a grant that no
+            // other command uses, so queue order must decide. Older feature levels let all of them
+            // join.
             waiters.sort_by_cached_key(|lease_id| self.live_lease(*lease_id)?.ticket());
         }
 
@@ -219,6 +224,7 @@ impl Machine {
             if joins {
                 self.grant_request(lease_id, ctx);
             }
+            // If the request has left its queues, the waiters behind it may be next.
             for lock in &locks {
                 self.grant_waiters(lock, ctx);
             }
@@ -309,7 +315,8 @@ impl Machine {
         lease_id
     }
 
-    /// Passes the hold limits of a lease that has ended to the leases that continue its grant.
+    /// Passes the hold limits of a lease that has ended to the leases that continue its grant. The
+    /// caller has checked that at least one such lease remains.
     pub(crate) fn leave_grant(
         &mut self,
         lease_id: LeaseId,
@@ -324,8 +331,9 @@ impl Machine {
         // The heir is the remaining lease with the lowest id, which represents the grant.
         let Some(heir_id) = self.table().holder(lock, token).must_exist() else { return };
 
-        // The leases of running commands have read their maximum hold time from the holder's
-        // persistent lease, and now need their own copy. Older feature levels do not limit them.
+        // A persistent lease outlives its client, and the commands (`oarlock run`) that have joined
+        // its grant are bound by its maximum hold time. Their leases now need their own copy. Older
+        // feature levels do not limit them.
         let was_last_persistent =
             lease.is_persistent() && holder.persistent_at(&lease.name).next().is_none();
         if was_last_persistent

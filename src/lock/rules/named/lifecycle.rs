@@ -67,7 +67,7 @@ impl Machine {
     }
 
     /// Applies the consequences of the changes that commands have recorded for named holders.
-    /// Returns the number of leases that it ended.
+    /// Returns the number of bound leases that it ended, which count as work of an expiry.
     pub(crate) fn reconcile_holders(&mut self, ctx: &mut ApplyContext) -> usize {
         let mut ended_count = 0_usize;
         // This terminates: each iteration grants or ends a lease, or records no further change.
@@ -81,8 +81,8 @@ impl Machine {
                 // A waiter may have left this queue because of a change at another lock.
                 self.grant_waiters(&name, ctx);
             }
-            // The change may have left only persistent leases that are exempt from the holder's
-            // TTL.
+            // The holder needs no TTL if all its remaining persistent leases were requested without
+            // one.
             self.drop_unused_ttl(&id);
 
             // Bound leases, such as a Terraform state lock, end with the holder or its commands.
@@ -163,7 +163,9 @@ impl Machine {
             // The lease may be gone: the end of a grant also ends the requests that wait to join
             // it.
             let Some(lease) = self.leases().get(&lease_id) else { continue };
-            ended.extend(self.end_lease(lease_id, end_reason_of(lease), None, ctx).must_exist());
+            let reason_text = None;
+            let end = self.end_lease(lease_id, end_reason_of(lease), reason_text, ctx);
+            ended.extend(end.must_exist());
         }
 
         // Ending the leases has taken some of the time that the command has for grants.
@@ -224,7 +226,8 @@ impl Machine {
         release: &ReleaseHolder,
         ctx: &mut ApplyContext,
     ) -> Outcome {
-        let mut leases = self.leases_to_release(release, |_| true);
+        let select_all = |_: LeaseId| true;
+        let mut leases = self.leases_to_release(release, select_all);
 
         // Close the locks under which commands are running, which hold them with command-scoped
         // leases.
@@ -239,9 +242,9 @@ impl Machine {
             }
         }
 
-        // Bound leases, such as a Terraform state lock, protect work under the holder's other
-        // locks. Close their locks for as long as any of those, including the locks that the holder
-        // has left earlier (`holder_delay_until`).
+        // A bound lease, such as a Terraform state lock, ends with the holder and protects work
+        // under its other locks. Close its lock for as long as any of those, including the locks
+        // that the holder has left earlier (`holder_delay_until`).
         let held = self.group_members(&leases).filter(|lease| lease.held().is_some());
         let latest_delay = held.filter_map(|lease| self.lock_delay_until(&lease.name)).max();
         self.delay_bound(&leases, latest_delay.max(self.holder_delay_until(&release.holder)));

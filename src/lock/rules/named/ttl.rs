@@ -43,7 +43,7 @@ impl Machine {
         let Some(holder) = self.named_holders().get(id) else { return };
         let old_ttl = holder.row.ttl;
         let new_ttl = match ttl {
-            // `Exempt` concerns only the requested leases, and the others keep their TTL.
+            // `Exempt` requests leases without a TTL, and the holder's other leases keep theirs.
             NewHolderTtl::Keep | NewHolderTtl::Exempt => old_ttl,
             NewHolderTtl::Never => None,
             // The client has specified no TTL.

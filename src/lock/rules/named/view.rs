@@ -68,6 +68,7 @@ impl Machine {
             latest_end: lease.latest_end(),
             min_hold_ms: min_hold.map_or(0, MinHold::ms),
             lock_delay_ms: lease.lock_delay.ms(),
+            // A persistent lease belongs to a named holder, and outlives its client.
             is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_persistent(),
         })
     }
@@ -80,7 +81,7 @@ impl Machine {
         for lease_id in holder.all() {
             let Some(lease) = self.live_lease(lease_id) else { continue };
             let Some(role) = lease.role().must_exist() else { continue };
-            // A lease without its own TTL has that of the holder, unless it is exempt from it.
+            // A lease without its own TTL has that of the holder, if its role is `Persistent`.
             let ttl_ms = match lease.lifetime {
                 LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
                 LeaseLifetime::Forever | LeaseLifetime::Session(_) => {

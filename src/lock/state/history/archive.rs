@@ -111,6 +111,7 @@ impl Archive {
         }
         row.grants.push(grant);
 
+        // Older feature levels limit only the number of grants.
         if rules.bounds_history_bytes() {
             while row.grants.len() > 1 && bytes_of(&row.grants) > ARCHIVED_BYTES_PER_LOCK_MAX {
                 row.grants.remove(0);

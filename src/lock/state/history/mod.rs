@@ -235,9 +235,9 @@ impl EndedGrants {
         })
     }
 
-    /// Selects the latest chunks before `end` whose filter matches, up to a cost of about
-    /// `at_most`. A selected chunk costs its length and a skipped chunk costs 1. Always makes
-    /// progress.
+    /// Selects the latest chunks before the chunk number `end` whose filter (a summary of their
+    /// lock names and fencing tokens) matches, up to a cost of about `at_most`. A selected chunk
+    /// costs its length and a skipped chunk costs 1. Always makes progress.
     pub(crate) fn part(
         &self,
         end: Option<u64>,
@@ -275,8 +275,8 @@ impl EndedGrants {
         while self.ring.len >= limits.history_max.max(1) {
             self.evict_chunk(token_last, rules, limits, dirty);
         }
-        // A ring from a lower level may be far above this limit. It shrinks by one chunk for each
-        // grant, so that no command takes long.
+        // Older feature levels do not limit the ring's bytes, so after an upgrade it may be far
+        // above the limit. It shrinks by one chunk for each grant, so that no command takes long.
         self.ring_bytes = self.ring_bytes.saturating_add(grant.bytes());
         if rules.bounds_history_bytes() && self.ring_bytes > limits.history_bytes_max {
             self.evict_chunk(token_last, rules, limits, dirty);
@@ -285,6 +285,7 @@ impl EndedGrants {
         let Self { ring, filters, archive, ring_bytes: _ } = self;
         // The archive needs no grants of a lock that has enough newer ones in the ring.
         archive.count_in_ring(&grant);
+        // The ring has the same chunk size as the logs of tombstones.
         ring.push(grant, limits.tombstones_per_chunk, RowKey::History, dirty);
 
         // Each chunk has a filter that lets searches skip it. The push may have started a chunk.

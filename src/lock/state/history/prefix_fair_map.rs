@@ -95,7 +95,8 @@ impl<T> PrefixFairMap<T> {
                 branch = branch.side(fork, is_high);
             }
 
-            // A new fork has that subtree on one side, and only the name on the other.
+            // A new fork has that subtree on one side, and only the name on the other. `forks` is
+            // in preorder, so it goes before the subtree's root. `entries` is in name order.
             let is_high = has_bit(bytes(&name), bit);
             let low_len = if is_high { branch.len } else { 1 };
             self.forks.insert(branch.fork, Fork { bit, low_len });
