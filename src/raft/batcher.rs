@@ -86,6 +86,7 @@ impl EntryLog for RaftHandle {
         entry: Entry,
         on_result: Callback<ClientWriteResult<TypeConfig>>,
     ) -> bool {
+        // This is openraft's inherent `write`, which takes precedence over the trait method.
         Self::write(self, Proposal::new(entry))
             .with_leader(leader)
             .responder(on_result)
@@ -437,8 +438,9 @@ impl Batcher {
         let is_deferrable =
             commands.as_ref().iter().all(|(command, _)| self.is_deferrable(command));
 
-        // The clock runs only during a leadership. The batcher opens a little later, once the
-        // previous leader's waiters are detached, and is closed while the quorum is lost.
+        // The lease clock runs only during a leadership, and stops at `lease_end`, the end of the
+        // leader lease. The batcher opens a little later, once the previous leader's waiters are
+        // detached, and is closed while the quorum is lost.
         let mut pending = lock(&self.pending);
         let at = match pending.clock.read(clock::now(), lease_end) {
             Some(at) if pending.is_open => at,
@@ -466,6 +468,7 @@ impl Batcher {
         drop(pending);
 
         // Wake the task if an entry is due, or if it has yet to start the timer of a deferral.
+        // Without a delay, the commands wait for an entry in flight to complete.
         if delay.is_some_and(|delay| delay.is_zero() || was_empty) {
             self.wake.notify_one();
         }
@@ -487,10 +490,12 @@ impl Batcher {
             // with a single command suggests that there is only one client, so nothing would join.
             yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
 
-            // The entry carries the log's feature level, which selects the rules by which it is
-            // applied. It rises to the level that all members support, and never falls.
+            // Each command keeps its own timestamp on the lease clock (`at`).
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
+
+            // The entry carries the log's feature level, which selects the rules by which it is
+            // applied. It rises to the level that all members support, and never falls.
             let common_level = (self.common_level)();
             let level = lock(&self.pending).raise_level(common_level);
             let wall_ms = (self.wall_ms)();

@@ -141,11 +141,13 @@ impl RaftReplicator {
         let leader_lease = params.election_timeout_max;
         let is_only_voter = Arc::new(AtomicBool::new(false));
 
-        // The argument caps one step of the clock, so that a process pause expires no leases early.
-        let lease_clock = LeaseClock::new(params.election_timeout_min);
-        // The replicator owns the batcher, so the batcher reads state through callbacks. `level` is
-        // the feature level (version of the replicated rules) that all members support. `ahead`
-        // counts a lock's waiters: an acquire that will only queue can wait for a fuller entry.
+        // One step of the clock is capped, so that a process pause expires no leases early.
+        let clock_step_max = params.election_timeout_min;
+        let lease_clock = LeaseClock::new(clock_step_max);
+        // The replicator owns the batcher, so the batcher reads state through callbacks.
+        // `lease_end` is the end of the leader lease, and `level` the feature level (version of the
+        // replicated rules) that all members support. `ahead` counts a lock's waiters: an acquire
+        // that will only queue can be delayed, to share a log entry with later commands.
         let lease_end = lease_end_reader(&params.raft, Arc::clone(&is_only_voter), leader_lease);
         let level = common_level_reader(&params.raft, Arc::clone(&params.peers), leader_lease);
         let wall_ms = params.wall_ms;
@@ -278,8 +280,8 @@ impl RaftReplicator {
             let is_transferring =
                 elected_as.is_some() && *transferring.borrow_and_update() == elected_as;
 
-            // Timestamps are valid only in the leadership that issued them, so the batcher also
-            // ends if this node has been re-elected.
+            // The batcher timestamps commands and groups them into log entries. A timestamp is
+            // valid only in the leadership that issued it, so a re-election also ends the batcher.
             if serving_as.is_some() && (elected_as != serving_as || is_transferring) {
                 self.batcher.end();
                 serving_as = None;
@@ -657,6 +659,7 @@ impl Replicator for RaftReplicator {
         // borrow deadlocks while openraft waits to write them.
         // On a follower, the age of its state stands in for the quorum age.
         let quorum_age = self.staleness();
+        // The latest state hash check against each other voter. Only the leader has them.
         let comparisons = self.comparisons();
 
         // Only a leader receives acknowledgements. A follower goes by its connections.

@@ -79,7 +79,8 @@ pub(super) struct StallDetector {
 
 impl StallDetector {
     /// Takes one sample, and returns the current stall. `pending` is `None` if no commit is due.
-    /// `vote_sync_time` is the only measurement of the disks that a new leader has.
+    /// `vote_sync_time` is how long the sync of this node's vote took, which is the only
+    /// measurement of the disks that a new leader has.
     ///
     /// A stall is an overlong wait of the leader for its next commit. `Stall::Snapshot` means that
     /// the quorum first has to receive a snapshot, so another leader would not help.
@@ -126,7 +127,8 @@ impl StallDetector {
         let Some(overdue) = unexplained_for.checked_sub(threshold) else {
             return Some(Stall::Snapshot);
         };
-        // Only an unexplained stall shows as a recent stall in the cluster status.
+        // Only an unexplained stall shows as a recent stall in the cluster status. The caller steps
+        // down if it is `overdue` for too long.
         self.last_stalled_at = Some(now);
         Some(Stall::Unexplained { overdue })
     }

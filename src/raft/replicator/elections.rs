@@ -118,7 +118,7 @@ impl RaftReplicator {
             // There is no slot if this node is not a voting follower, or if all its slots have
             // passed.
             let Some((follower_state, slot)) = self.next_slot().await else {
-                // The first slot under a new leader is at least one lease away.
+                // The first slot under a new leader is at least one leader lease away.
                 sleep(self.leader_lease / 2).await;
                 continue;
             };
@@ -130,8 +130,8 @@ impl RaftReplicator {
             }
 
             // If this task wakes late, the process was paused, and the leader's messages may be
-            // waiting in the socket buffers. The node also stays out while an election waits for
-            // slow disks, and after it has stepped down because it could not commit.
+            // waiting in the socket buffers. `may_campaign` is false while an election waits for
+            // slow disks, and after this node has stepped down because it could not commit.
             let silence = clock::age_of(follower_state.contact_at);
             let is_on_time = silence < slot + self.heartbeat_interval;
             if is_on_time && lock(&self.election_blocks).may_campaign() {

@@ -273,8 +273,9 @@ impl RaftReplicator {
         let mut requests: FuturesUnordered<_> =
             other_voters.map(|id| self.fetch_hashes(id, scope)).collect();
 
-        // The deciding hashes are those of the rows, unless only the summaries of counters differ.
-        // A voter that is down or slow yields no hashes, so the result may have fewer members.
+        // A member hashes all rows of its state, and separately its counters. `deciding_hashes`
+        // selects the row hashes for the comparison, unless only the counters differ. A voter that
+        // is down or slow yields no hashes, so the result may have fewer members.
         while hashes.len() < responses_min
             || any_differs(self.node_id, &deciding_hashes(self.node_id, &hashes))
         {

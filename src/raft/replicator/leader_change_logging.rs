@@ -80,7 +80,8 @@ impl LeaderLog {
     }
 
     /// Returns the cause of a leader change, or `None` if `leader` was already logged. `transfers`
-    /// are the latest leaders that started a leadership transfer.
+    /// are the last two leaders that started a leadership transfer, with their terms. The later one
+    /// may already be `leader` itself.
     fn describe_change(&mut self, leader: Leader, transfers: [Option<Leader>; 2]) -> Option<Cause> {
         let previous = self.leader.replace(leader);
         if previous == Some(leader) {

@@ -45,6 +45,7 @@ impl RaftReplicator {
             self.peers.local.levels.applied(level);
             // A new cluster first learns which feature level its members support. It could
             // otherwise report that it is ready, and still reject commands of a higher level.
+            // The lease clock starts at 0, and only applied commands advance it.
             let is_new_cluster = base == LeaseTime(0);
             if is_new_cluster {
                 self.await_feature_levels().await;
@@ -63,7 +64,8 @@ impl RaftReplicator {
                     self.transferring.send_replace(Some(leader));
                     return std::future::pending().await;
                 }
-                // The leader may have no quorum at the moment, and still keep its leadership.
+                // `DetachAll` failed, or its reply channel was dropped. Retry, because the leader
+                // may have no quorum at the moment, and still keep its leadership.
                 Ok(Err(_)) | Err(_) => self.batcher.end(),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -146,7 +146,8 @@ impl StalenessTracker {
         }
 
         // Keep a bounded number of references, spread over the last few seconds. They are evicted
-        // by count and not by age, so that they outlast a pause.
+        // by count and not by age, so that they outlast a pause. `REFERENCE_JITTER` keeps a beacon
+        // that is slightly early from being skipped.
         let is_reference_due = self.references.back().is_none_or(|(reference_time, _)| {
             let elapsed = lease_time_between(*reference_time, beacon.lease_time);
             elapsed + REFERENCE_JITTER >= REFERENCE_SPACING

@@ -39,16 +39,19 @@ impl RaftReplicator {
             // check.
             self.peers.local.levels.applied(self.machine.with(Machine::level));
             self.publish_members(&mut published_revision);
+            // Warn if the `members` setting lacks a member, or lists an address that no member has.
+            // The sets prevent the same warning at every tick.
             self.warn_of_unlisted(&mut unlisted_members);
             self.warn_of_former(&mut former_members);
 
-            // openraft ignores the request while it builds a snapshot, and fails only at shutdown.
+            // Replace a snapshot file that could not be read or verified. openraft ignores the
+            // request while it builds a snapshot, and fails only at shutdown.
             if self.machine.snapshots().current().is_some_and(|file| file.is_damaged()) {
                 let _ = self.raft.trigger().snapshot().await;
             }
 
             // Once per leader lease, dial the peers that get no other messages, such as removed
-            // members.
+            // members. The handshake keeps their hosts from bootstrapping a second cluster.
             let is_dial_due = last_dialed_at.is_none_or(|dialed_at| {
                 clock::now().saturating_duration_since(dialed_at) > self.leader_lease
             });
@@ -101,14 +104,15 @@ impl RaftReplicator {
     /// do not bootstrap a second cluster. A node that has had no leader for a while also dials the
     /// current members, which reject it if it was removed.
     ///
-    /// A current member may run at the address of a removed one, and still be configured with the
-    /// removed id. That address is dialed unless the member is responsive, because after a disk
-    /// loss the host would accept only the old id.
+    /// A current member may run at the address of a removed one, and still have the removed id in
+    /// its configuration. If it loses its disk, it restarts under that id, and accepts only
+    /// handshakes for it. Such an address is therefore dialed whenever the member is unresponsive.
     async fn dial_idle_peers(&self) {
         let is_leader = self.leadership.borrow().serving_here;
         let beacon_age = self.beacon_age();
 
-        // A follower leaves the dialing to its leader.
+        // A follower leaves the dialing to its leader. A beacon is the leader's periodic status
+        // message, so a recent one shows that there is a leader.
         let has_recent_beacon = beacon_age.is_some_and(|age| age <= self.leader_lease);
         if !is_leader && has_recent_beacon {
             return;
@@ -176,6 +180,7 @@ impl RaftReplicator {
             return;
         }
 
+        // `first_members` is the `members` setting, which membership changes do not update.
         let listed = self.peers.local.first_members.iter();
         let former: BTreeSet<NodeId> = listed
             .filter(|(_, address)| members.iter().all(|member| member.peer_address != *address))

@@ -170,7 +170,8 @@ async fn probe_initial_members(
         }
 
         // Give an existing cluster time to connect, unless the operator wants a new one anyway. Its
-        // members dial once per leader lease, even if they have no leader.
+        // members dial once per leader lease, even if they have no leader, and the rest is a
+        // margin.
         let now = clock::timer_now();
         let waited = now - *all_empty_since.get_or_insert(now);
         let may_bootstrap = is_forced || waited >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT;
@@ -202,6 +203,7 @@ async fn probe_initial_members(
 }
 
 /// Returns this node and the initial members that have responded, under the ids that they reported.
+/// In a restore, a node with a new id may have replaced the listed member at its address.
 ///
 /// Fails if this node is restored, but another has a lower id. That node would initialize Raft with
 /// an empty state.
@@ -281,8 +283,9 @@ async fn accept_offer(
         return Err(format!("the peer was contacted by the running cluster {cluster_id:032x}"));
     }
 
-    // In a stored identity, `joined` means that the log is in use, which it is not yet. With
-    // `invited`, a node that has its id from a token may keep its configured `node_id`.
+    // In a stored identity, `joined` means that the log is in use, which it is not yet. `invited`
+    // records that the id comes from a join token, so later starts accept that the configured
+    // `node_id` differs from it.
     let invited = params.has_join_token;
     let identity = Identity { node_id: local.node_id, joined: false, invited, ..offer };
     if let Err(error) = (params.save)(identity.clone()).await {

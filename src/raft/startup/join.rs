@@ -97,7 +97,9 @@ impl StartingNode<'_> {
             // The token is bound to the first instance that uses it, so the instance id must be
             // durable before it is sent.
             let dir = &*self.dir;
-            let identity = save_pending_identity(dir, &token, &address, self.number, self.random)?;
+            let configured_id = self.number;
+            let identity =
+                save_pending_identity(dir, &token, &address, configured_id, self.random)?;
             // Meanwhile, the node still accepts the offer to take part in a restored cluster.
             let joining = await_join(dir, peers, &token, &address, identity);
             return bootstrap::accept_offers_during(joining, &params, peers, handlers).await;
@@ -126,14 +128,16 @@ async fn check_address_not_taken(
     configured_id: NodeId,
     initial_members: &BTreeMap<NodeId, Member>,
 ) -> io::Result<()> {
-    // Only a configuration that was written for another id can select another node's address.
+    // This node has its id from the join token. Only a configuration that was written for another
+    // id can select another node's address.
     let token_id = peers.local.node_id;
     if configured_id == token_id {
         return Ok(());
     }
     let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
 
-    // Without this flag, a node that runs there under a third id counts only if it has an identity.
+    // The probe also reaches a node that has replaced the listed one under another id. Unless this
+    // flag is set, it ignores such a node until that has a cluster identity.
     let is_restore = false;
     // Only a reply proves that another node runs there. If the address is this node's own, the
     // probe is rejected, because the id differs.
@@ -194,6 +198,7 @@ async fn await_join(
                 Ok(Ok(MembershipResponse::Invited { .. } | MembershipResponse::Changed)) => {
                     "unexpected response".to_owned()
                 }
+                // The member responded, but did not reach the leader.
                 Ok(Err(reason)) => reason,
                 Err(error) => error.to_string(),
             };
@@ -281,7 +286,7 @@ pub fn save_joined(
 /// set.
 ///
 /// A node with that flag refuses to start with an empty log, so the flag must not reach the disk
-/// before the entry does. At the next start, peers verify the node's log and vote.
+/// before the entry does.
 pub async fn save_joined_when_durable(
     local: Arc<LocalNode>,
     raft: RaftHandle,

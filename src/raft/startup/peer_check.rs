@@ -216,6 +216,7 @@ pub async fn stop_if_rejected(local: Arc<LocalNode>, raft: RaftHandle, stop: Can
 /// members were down. Both clusters would grant the same locks and fencing tokens, so the younger
 /// one stops. It keeps running if the bootstrap was forced, or if its `age` has reached 15 minutes.
 pub async fn stop_if_older_cluster_returns(local: Arc<LocalNode>, age: impl Fn() -> LeaseTime) {
+    // Ages are not compared: a cluster that takes this node for its member is assumed to be older.
     let ForeignCluster { cluster_id, member_id } = local.foreign_cluster.wait_for_first().await;
 
     // A forced bootstrap sets the lowest bit of the cluster id. A node that joined with a token

@@ -333,7 +333,7 @@ impl RemoteEnd {
         self.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
         let error = match self.open(self.purpose).await {
             Ok(stream) => {
-                // The connection is established, so no failed attempts precede its failure.
+                // If this connection fails later, it reports 0 earlier failures.
                 let remote = Arc::clone(&self);
                 let on_failure = move |error: io::Error| remote.note_failure(&error.to_string(), 0);
                 return Ok(self.local.spawn_connection(self.peer, stream, on_failure));
@@ -394,7 +394,8 @@ impl RemoteEnd {
         Err(io::Error::other(errors.join("; ")))
     }
 
-    /// Connects to one address, and performs the handshake.
+    /// Connects to one address, and performs the handshake. Returns the stream and, if the peer is
+    /// a member, a guard that counts it among the connections of the peer's process.
     async fn open_at(&self, address: &str, purpose: Purpose) -> io::Result<AcceptedStream> {
         let connecting = self.connector.connect(self.peer, address.to_owned());
         let stream = match timeout(STEP_DEADLINE, connecting).await {
@@ -462,14 +463,15 @@ impl RemoteEnd {
         if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, purpose) {
             return Ok(Err(reason));
         }
+        // A reverse connection is dialed by this node, but carries the peer's forwarded requests.
         self.accepts_reverse.store(flags & ACCEPTS_REVERSE != 0, Ordering::Relaxed);
 
-        // The member responds at its address, which makes its process the incumbent: the one that
-        // may act as that member. Record it before the reports, because the peer may be waiting to
-        // accept this node in the same way. A welcome has no incarnation number, hence the zero.
-        // The counter decides when an address is silent, and its incumbent is forgotten.
+        // The process that responds at a member's address is its incumbent: the one that may act as
+        // that member. It is forgotten after `SILENT_ATTEMPTS` attempts without a welcome.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
-        // `mark` names the peer's process. Only a current member's control channel records it.
+        // Only a current member's control channel records the incumbent. It does so before the
+        // reports, because the peer may be waiting to accept this node in the same way. `mark`
+        // names the peer's process but has no incarnation number, hence the zero.
         if let Some(state) = welcome.mark
             && self.sets_incumbent()
         {

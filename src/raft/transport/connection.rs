@@ -81,7 +81,8 @@ impl Drop for TaskGuard {
 
 impl PeerConnection {
     /// Spawns the task that writes the requests, reads the responses and sends the pings.
-    /// `on_failure` receives the reason if the connection fails.
+    /// `on_failure` receives the reason if the connection fails. `guard` signals that a newer
+    /// process of the peer has replaced this one.
     pub(super) fn spawn(
         peer: NodeId,
         (stream, guard): AcceptedStream,
@@ -91,7 +92,8 @@ impl PeerConnection {
     ) -> Self {
         let (frames, frame_queue) = mpsc::channel(QUEUED_FRAMES_MAX);
         let inflight: InflightRequests = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        // The peer needs the transit of a ping before it can tell whether a request is late.
+        // Ping first. The id of a ping contains its send time, from which the peer learns the usual
+        // delay of this link. Only then can it tell whether a request arrives late.
         ping(&timed_ids, &frames);
 
         let round_trips = Arc::<Mutex<VecDeque<Duration>>>::default();
@@ -114,6 +116,7 @@ impl PeerConnection {
                 let result = tokio::select! {
                     result = frame::write_frames(frame_queue, stream.writer) => result,
                     result = read_responses(stream.reader, &inflight, on_pong) => result,
+                    // Pinging cannot fail: it ends only when the writer has closed the queue.
                     () = keep_pinging(&timed_ids, frames) => Ok(()),
                     () = displaced(guard.as_ref()) => {
                         Err(io::Error::other("the peer was replaced by a newer process"))

@@ -94,7 +94,8 @@ impl FeatureLevels {
         pins.fold(allowed_level(self.own()), u16::min)
     }
 
-    /// Returns the level of the log, and the members that pin it. `node_id` is this node.
+    /// Returns the level of the log (`in_use`), the highest level of this release (`known`), and
+    /// the members that pin a lower one (`held_by`). `node_id` is this node.
     ///
     /// The feature level is the version of the replicated rules. An operator pins it on a member to
     /// keep a downgrade possible. The number that a node announces encodes both its highest

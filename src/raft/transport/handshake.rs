@@ -70,8 +70,8 @@ fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
     supported_level(hello.level).min(supported_level(welcome.level))
 }
 
-/// Runs the dialer's side. `sets_incumbent` is true for the connection that determines which
-/// process answers at the peer's address.
+/// Runs the dialer's side. The incumbent is the process that responds at the peer's address. Only
+/// the control connection to a member records it (`sets_incumbent`).
 ///
 /// Each side sends a report on its process and its disk, and on what it remembers of the other's.
 /// That exposes a clone, which runs on a copied data directory. The inner error is the reason for a
@@ -95,7 +95,9 @@ pub(super) async fn dial(
     } else {
         Request::Report(own_report)
     };
-    frame::write_all(writer, &wire::request(0, &request)).await?;
+    // Nothing else is in flight during the handshake, so the id does not matter.
+    let request_id = 0;
+    frame::write_all(writer, &wire::request(request_id, &request)).await?;
     let (report, rejection) = match reader.next::<Response>(KIND_RESPONSE).await?.1 {
         Response::Report(report, rejection) => (report, rejection),
         other => return Err(other.unexpected()),
@@ -117,7 +119,7 @@ pub(super) async fn dial(
     if let Err(reason) = check_report(local, peer, &report) {
         // If this node has the longer log, the peer cannot see the divergence itself.
         if reason == DIVERGED && supports_incumbents {
-            frame::write_all(writer, &wire::request(0, &Request::Diverged)).await?;
+            frame::write_all(writer, &wire::request(request_id, &Request::Diverged)).await?;
         }
         return Ok(Err(reason));
     }
@@ -177,6 +179,8 @@ pub(super) async fn accept(
     {
         local.verifier.conflicts.diverged(peer, report.incarnation.process);
     }
+
+    // What the dialer reports as synced (`durable`) is trusted only once it accepts this node too.
     Ok(verdict.map(|guard| InboundPeer { guard, durable: report.durable }))
 }
 
@@ -196,7 +200,8 @@ pub(super) async fn verify_legacy(
     Ok(Some(guard))
 }
 
-/// Checks a peer's report, and rejects this node permanently if a genuine peer proves it stale.
+/// Checks a peer's report, which has the peer's durable state and what it remembers of this node's.
+/// Rejects this node permanently if a genuine peer proves that its disk was rolled back.
 fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<(), String> {
     let verifier = &local.verifier;
     let process = report.incarnation.process;
@@ -239,7 +244,7 @@ async fn register_process(
     }
 
     // An incarnation is one run of a node's process. Those that the peer knows can reveal that it
-    // belongs to a cluster of copies.
+    // belongs to a second cluster, started from copies of the members' data directories.
     let verifier = &local.verifier;
     let own = (local.node_id, verifier.incarnation());
     let guard = verifier.processes.register(peer, incarnation, known_incarnations, own).await;

@@ -97,8 +97,8 @@ impl TransitTracker {
         Self { created_at: clock::timer_now(), usual_ms: None, last_rise: None }
     }
 
-    /// Records the arrival of a request, and returns whether it is late. A request without a timed
-    /// id never is.
+    /// Records the arrival of a request, and returns whether it is late. Only an id with the bit
+    /// `TIMED` contains the sender's time, so no other request is ever late.
     pub(super) fn record_arrival(&mut self, id: u64) -> bool {
         // The transit is the latency plus the unknown offset between the two clocks, so only its
         // excess over the usual transit shows a delay. Both times have at most 43 bits, so no sum
@@ -115,6 +115,7 @@ impl TransitTracker {
 
         // A request that was sent before the last rise of the estimate is judged by the earlier
         // estimate, and causes no rise. The burst after a stall would otherwise hide its own delay.
+        // The sum is the time, on this node's clock, at which the request should have arrived.
         if let Some(rise) = self.last_rise
             && sent_ms + rise.from_ms < rise.at_ms
         {

@@ -185,9 +185,11 @@ impl LocalNode {
             self.foreign_cluster.note(foreign);
         }
 
-        // The remaining checks also apply to a welcome, so they take the peer in that form.
+        // The remaining checks also apply to a welcome, the response to a hello, so they take the
+        // peer in that form. `mark` describes the peer's process, vote and last log entry.
         let Hello { cluster_id, from: node_id, instance_id, mark, level, .. } = *hello;
         let peer = Welcome { cluster_id, node_id, instance_id, mark, level };
+        // An instance id identifies a data directory, and 0 means that it is unknown.
         let expected_instance_id = member.map_or(0, |member| member.instance_id);
         self.check_same_cluster(&peer, expected_instance_id, hello.purpose)?;
 
@@ -333,7 +335,8 @@ impl LocalNode {
         }
 
         // The identity lists the members at the time of this node's bootstrap or join. The instance
-        // id of a node that joined later may be unknown to either side.
+        // id of a node that joined later may be unknown (zero) to either side, and then cannot be
+        // compared.
         let is_expected_instance = match identity.members.iter().find(|(id, _)| *id == node_id) {
             Some((_, member)) => instance_id == member.instance_id,
             None if expected_instance_id == 0 || instance_id == 0 => true,

@@ -318,6 +318,7 @@ where
         self.progress_at = now;
 
         // openraft backs off at once after `unreachable`, and after `broken` only if it recurs.
+        // After an I/O error, a new connection may work right away.
         let response = match response {
             Ok(Response::Append(response)) => response,
             Ok(other) => return Err(unreachable(&other.unexpected())),

@@ -191,9 +191,10 @@ impl Peers {
         self.forward_since(to, credential_id, request, None).await
     }
 
-    /// Like [`Self::forward`]. With `connected_at`, the peer rejects a write by name that arrives
-    /// too long after that time. Such a write (`StopInFlight`), like a release by holder name, acts
-    /// on whatever has the name when it arrives, so a late copy could harm a later holder.
+    /// Like [`Self::forward`], for a client that was last known to be connected at `connected_at`.
+    /// The peer rejects a write by name (`StopInFlight`), such as a release by holder name, that
+    /// arrives too long after that time. Such a write acts on whatever has the name when it
+    /// arrives, so a late copy could harm a later holder.
     pub async fn forward_since(
         &self,
         to: NodeId,

@@ -68,11 +68,12 @@ impl RaftPeer for LocalRaft {
                     Ok(Response::Append(response.map_err(io::Error::other)?.into()))
                 }
                 // A vote request of a leadership transfer overrides the lease of the old leader,
-                // which the helper looks up in this node's stored vote. A pre-vote overrides no
-                // lease, hence `None`.
+                // which `vote` looks up in this node's stored vote.
                 Request::Vote(request) => vote(&raft, request).await,
                 Request::PreVote(request) => {
-                    let response = raft.pre_vote(request.into_raft(None)).await;
+                    // A pre-vote overrides no lease, so the stored vote is not needed.
+                    let own_vote = None;
+                    let response = raft.pre_vote(request.into_raft(own_vote)).await;
                     Ok(Response::Vote(response.map_err(io::Error::other)?.into()))
                 }
                 Request::Transfer(request) => {

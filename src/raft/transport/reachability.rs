@@ -64,7 +64,8 @@ impl PeerReachability {
         }
         self.is_lost = true;
 
-        // A crash-looping peer needs ever longer to count as recovered, and logs ever fewer lines.
+        // A loss soon after a recovery suggests a crash loop. The peer must then respond for twice
+        // as long to count as recovered, so that it causes fewer log lines.
         let is_repeated_loss =
             self.recovered_at.is_some_and(|recovered_at| missing_since - recovered_at < SERIES_GAP);
         self.recovery_period = if is_repeated_loss {

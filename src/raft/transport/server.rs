@@ -134,7 +134,8 @@ async fn serve(
         Err(elapsed) => return Err(io::Error::from(elapsed).into()),
     };
 
-    // Check which member the peer is, and then whether its process may act as that member.
+    // Check which member the peer is, and then whether its process may act as that member. `peer`
+    // is `None` if the peer did not identify its process.
     if let Err(reason) = check_hello(&hello, certified_id, &local, &handlers) {
         return Err(reject_hello(writer, reason).await);
     }
@@ -183,8 +184,9 @@ async fn verify_peer(
     reader: &mut FrameReader<impl AsyncRead + Unpin>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> Result<Option<InboundPeer>, ConnectionEnd> {
-    // A starting node has not loaded what it needs to check a member. This is read first, because
-    // the welcome of such a node may lack the state of its disk.
+    // A starting node has not loaded what it needs to check a member. It still accepts bootstrap
+    // connections, which form the cluster before Raft runs. This is read first, because the welcome
+    // of such a node may lack the state of its disk.
     let is_starting = handlers.raft.get().is_none() && hello.purpose != Purpose::Bootstrap;
     let welcome = local.welcome();
 

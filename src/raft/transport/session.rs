@@ -83,6 +83,7 @@ pub(super) async fn run(
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
     let (responses, response_queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
+    // Appends and the parts of a snapshot must be handled in the order of their arrival.
     let (ordered_requests, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
     let session = PeerSession {
         purpose,
@@ -161,6 +162,8 @@ impl PeerSession {
                 result = reader.next::<Request>(KIND_REQUEST) => result?,
             };
 
+            // The id may encode the send time, which shows whether the link has delayed the
+            // request.
             let is_late = transit.record_arrival(id);
             match (self.purpose, request) {
                 // The first ping also confirms that the peer has accepted this node.
@@ -168,7 +171,7 @@ impl PeerSession {
                     self.note_ping(unconfirmed_peer.take());
                     self.send_response(id, &Response::Pong).await;
                 }
-                // The peer has found that the two nodes have committed different entries.
+                // The peer's committed entries differ. 0 stands for an unidentified process.
                 (_, Request::Diverged) => {
                     let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
                     self.local.verifier.conflicts.diverged(self.peer_id, process);

@@ -27,7 +27,8 @@ struct PartialSnapshot {
 }
 
 impl SnapshotAssembler {
-    /// Handles the announcement or the next chunk of a snapshot. An error aborts the transfer.
+    /// Handles the announcement or the next chunk of a snapshot. `SnapshotWanted` asks the sender
+    /// to continue, and an error aborts the transfer.
     pub(super) async fn handle(
         &mut self,
         request: Request,

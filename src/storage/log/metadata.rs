@@ -54,6 +54,7 @@ impl LogMetadata {
     /// Applies the effect of one record. Fails if an entry would leave a gap.
     pub(super) fn apply(&mut self, effect: RecordEffect) -> io::Result<()> {
         match effect {
+            // The record only structures the segment, as its header does.
             RecordEffect::Nothing => {}
             RecordEffect::Vote(vote) => self.vote = Some(vote),
             RecordEffect::Committed(committed) => self.committed = Some(committed),

@@ -275,6 +275,7 @@ fn recover_parts(
         prepare,
         spare: recovered.spare,
         metadata: recovered.metadata,
+        // The writer starts without unwritten records, and without a failed write to report.
         pending: Vec::new(),
         pending_locations: Vec::new(),
         failed_operations: Vec::new(),

@@ -58,7 +58,8 @@ impl LogObserver {
         }
 
         // The entry may be on disk, so it is read without the mutex. If that fails, no id is known.
-        let entries = state.entry_index.find(index, index.saturating_add(1), usize::MAX);
+        let bytes_max = usize::MAX;
+        let entries = state.entry_index.find(index, index.saturating_add(1), bytes_max);
         drop(state);
         entries.into_iter().filter_map(|entry| Some(entry.read().ok()?.log_id)).collect()
     }

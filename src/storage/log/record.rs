@@ -148,7 +148,7 @@ pub(super) struct LocatedRecord {
     pub(super) durable_upto: u64,
 }
 
-/// Reads the record at `offset` of a segment.
+/// Reads the record at `offset` of the segment whose number is `sequence`.
 pub(super) fn read(
     segment: &[u8],
     sequence: u64,
@@ -167,8 +167,8 @@ pub(super) fn read(
         KIND_TRUNCATE => RecordContent::Change(RecordEffect::TruncateAfter(codec::decode(body)?)),
         KIND_PURGE => RecordContent::Change(RecordEffect::Purge(codec::decode(body)?)),
         KIND_COMMITTED => RecordContent::Change(RecordEffect::Committed(codec::decode(body)?)),
-        // A seal ends a full segment, and a witness only carries `durable_upto`. Neither has a
-        // body.
+        // A seal ends a full segment. A witness only carries `durable_upto`, to prove that the
+        // records before it were synced. Neither has a body.
         KIND_SEAL => RecordContent::Seal,
         KIND_WITNESS => RecordContent::Witness,
         kind => return Err(CodecError::Payload(format!("unknown record kind {kind}"))),

@@ -307,12 +307,14 @@ impl RecoveredLog {
         if self.is_sealed {
             debug_assert!(!is_tail_torn, "replay must reject a torn tail after a seal");
             self.sync_tail(is_tail_torn)?;
-            // The crash tore the spare's header. Keep the empty range 0..0, and zero the rest.
+            // If the crash tore the spare's header, zero the whole file: `rewrite` keeps only the
+            // given range, which is empty.
             let is_spare_torn = spare.end == SegmentEnd::Torn;
             if is_spare_torn {
                 rewrite(&*spare.file, 0, 0, is_spare_torn)?;
             }
             let file = Arc::clone(&spare.file);
+            // The writer expects a segment that is still being prepared. This one is ready.
             self.spare = Some(Box::new(move || Ok(file)));
             return Ok(());
         }

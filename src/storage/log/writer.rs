@@ -110,7 +110,7 @@ impl LogWriter {
         self.write_witness()
     }
 
-    /// Makes a group durable and reports its completions.
+    /// Makes a group of operations durable, and reports the success to the caller of each.
     pub(super) fn commit(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         // The callers of a failed group get the error from `fail`, after it has reported it as
         // fatal.
@@ -129,8 +129,9 @@ impl LogWriter {
             self.agrees_with_readers(),
             "the written log must be the one that readers see"
         );
+        let failure = None;
         for operation in operations {
-            operation.completion.report(None);
+            operation.completion.report(failure);
         }
         Ok(())
     }
@@ -258,13 +259,15 @@ impl LogWriter {
         let mut state = self.shared.state();
         // The metadata reflects exactly the records added so far, all of which are synced.
         state.set_durable(self.metadata);
+        // The ticket tells an entry from a later one that has replaced it at the same index.
         for (index, ticket, location) in self.pending_locations.drain(..) {
             state.entry_index.set_location(index, ticket, location);
         }
         Ok(())
     }
 
-    /// Rolls over to a new segment.
+    /// Rolls over to a new segment. `record_bytes` is the size of the record that has to fit into
+    /// it.
     ///
     /// Recovery depends on the order of three steps, each of which is durable before the next
     /// starts: the new file is created, the current segment is sealed, and the new file gets its
@@ -277,7 +280,8 @@ impl LogWriter {
         if !self.is_sealed && !self.segments.is_empty() {
             let current = sequence - 1;
             let offset = self.offset + self.pending.len() as u64;
-            LogRecord::seal().write(current, offset, self.offset, &mut self.pending);
+            let durable_upto = self.offset;
+            LogRecord::seal().write(current, offset, durable_upto, &mut self.pending);
             self.flush()?;
             self.is_sealed = true;
         }

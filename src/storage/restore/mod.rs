@@ -209,7 +209,7 @@ pub fn require_lowest_id(
     initial_members: &BTreeMap<NodeId, Member>,
     source: &Source<'_>,
 ) -> io::Result<()> {
-    // Reading the source takes time, and is rarely necessary.
+    // Reading the source takes time, and is rarely necessary. The callback ignores the progress.
     let state = LazyCell::new(|| source.read(&|_| {}).ok());
     let is_replaced = |listed: &Member| {
         let mut members = state.iter().flat_map(|state| state.position.last_membership.nodes());
@@ -251,7 +251,10 @@ pub fn check(
     if is_prepared(dir)? {
         // Only the initial member with the lowest id bootstraps a cluster.
         let file = &dir.join(SEED_DIR).join(SEED_FILE);
-        require_lowest_id(node_id, initial_members, &Source::Backup { file, others: &[] })?;
+        // The check may read the former members from the seed, which has the format of a backup.
+        // There are no backups of further members (`others`) to read with it.
+        let seed = Source::Backup { file, others: &[] };
+        require_lowest_id(node_id, initial_members, &seed)?;
         return Ok(true);
     }
 
@@ -336,14 +339,15 @@ impl Seed {
             last_log_id: Some(position),
             last_membership: StoredMembership::new(Some(position), membership),
         };
-        // `None` is the log's purge position. It only selects among existing snapshots.
-        let snapshots = Snapshots::open(&dir.join("snapshots"), identity.cluster_id, None)?;
+        // The purge position only rules out existing snapshots, and a new one is written here.
+        let last_purged = None;
+        let snapshots = Snapshots::open(&dir.join("snapshots"), identity.cluster_id, last_purged)?;
         let rows = self.machine.rows().count() as u64;
         let file = snapshots.begin(meta, rows)?.write_all(self.machine.rows())?;
         snapshots.put(&file)?;
 
-        // The log refers to the snapshot, so it is written second. Both records are in one stream,
-        // so the sync of the vote covers the purge.
+        // The log refers to the snapshot, so it is written second. The log writes its records in
+        // order, so the sync of the vote also makes the purge durable.
         let mut log = log.clone();
         log.purge(position).await?;
         log.save_vote(&vote).await?;

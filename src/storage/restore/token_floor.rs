@@ -58,7 +58,8 @@ pub(super) struct TokenFloor {
 ///
 /// A restored cluster grants fencing tokens above the floor. It normally comes from the wall clock,
 /// which advances faster than any cluster grants tokens. `bound` is the highest token that the
-/// operator knows of, or `FirstRestore` if there is none.
+/// operator knows of, or `FirstRestore` if there is none. `source_times` are past events of the
+/// source, against which the clock is checked.
 pub(super) fn choose(
     source_token: u64,
     source_times: &[SourceTime],
@@ -88,7 +89,8 @@ pub(super) fn choose(
     // The jump covers tokens that were granted, but that the operator has not seen at any resource.
     let mut token = known_token.saturating_add(TOKEN_JUMP);
     if matches!(fault, ClockFault::Behind(_)) {
-        // A slow clock may still be above an earlier restore that the operator has overlooked.
+        // A slow clock may still be above an earlier restore that the operator has overlooked. An
+        // implausible clock is ignored, because a date far ahead would use up the tokens.
         token = token.max(clock_token);
     }
     let warning = format!(

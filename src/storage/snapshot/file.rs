@@ -179,6 +179,7 @@ impl SnapshotWriter {
             len: self.offset,
             row_sum: self.row_sum,
             temporary: Mutex::new(Some(self.temporary)),
+            // Only `SnapshotFile::load` decodes the state in advance.
             machine: Mutex::default(),
             is_damaged: AtomicBool::new(false),
         })))
@@ -280,6 +281,7 @@ impl SnapshotFile {
         // The reader checks each frame, and finally the trailer.
         while reader.next_row()?.is_some() {}
 
+        // `row_sum` is the checksum of the rows. `machine` stays empty until `load` decodes them.
         let SnapshotReader { header, row_sum, .. } = reader;
         Ok(Self(Arc::new(SharedSnapshotFile {
             file,

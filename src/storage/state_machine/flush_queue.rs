@@ -294,10 +294,10 @@ impl MachineState {
 
         match &mut self.store {
             // The delay also serves as the backoff after a failed creation.
-            StoreStatus::Missing(file) if is_due => {
-                let file = file.take();
+            StoreStatus::Missing(snapshot) if is_due => {
+                let snapshot = snapshot.take();
                 self.store = StoreStatus::Creating;
-                return Some(FlushTask::CreateStore(file));
+                return Some(FlushTask::CreateStore(snapshot));
             }
             // Shutdown does not wait for the delay, because the next start can rebuild the store.
             StoreStatus::Missing(_) if is_stopping => return Some(FlushTask::Stop),

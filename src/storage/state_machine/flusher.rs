@@ -207,8 +207,8 @@ impl Flusher {
         let mut store = StateStore::create(name.to_owned(), kv, self.options.cluster_id)?;
 
         if let Some(file) = file {
-            // Estimate the remaining work for a backup that waits. The next snapshot needs two
-            // writes per row: into the store, and into its file.
+            // Estimate the remaining work for a backup that waits. It needs a new snapshot, so each
+            // row is written twice: into the store now, and into the snapshot file later.
             self.shared.set_rows_remaining(2 * file.row_count());
             let rows = file.rows()?.map(|row| {
                 self.shared.count_row_written();
@@ -275,7 +275,8 @@ impl Flusher {
             return Duration::ZERO;
         }
 
-        // The interval applies only between checkpoints, so the next batch is due after the pause.
+        // `batch_interval` applies only after a checkpoint. Otherwise changed rows remain, and the
+        // next batch follows right after the pause.
         let pause = pause_after(last_chunk_started.elapsed());
         let Some(checkpoint) = checkpoint else {
             self.throttle(pause);
@@ -355,7 +356,8 @@ impl Flusher {
     ///
     /// At a checkpoint, the store equals the state at one log entry.
     fn snapshot(&self) -> io::Result<SnapshotFile> {
-        // This error kind makes the requester retry.
+        // There is no store from a failed write or creation until its rebuild. This error kind
+        // makes the requester retry.
         let Some(store) = &self.store else {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,

@@ -153,9 +153,10 @@ impl SharedMachine {
             was_rebuilt,
             is_store_hung: AtomicBool::new(false),
             flusher: Mutex::new(None),
-            // Recent hashes of all rows, and of a few counters, which members compare.
+            // Members compare recent hashes of all rows, and of a few counters (`summaries`).
             hashes: Mutex::default(),
             summaries: Mutex::default(),
+            // The rows that the flusher must still write to produce a snapshot.
             rows_remaining: AtomicU64::new(0),
         })
     }

@@ -91,7 +91,8 @@ pub(crate) fn open_in(
         }
         None => (rebuild(&snapshots, log, batch_rows_max)?, None),
     };
-    // For an outdated store, the rebuild and its reason are already logged.
+    // An outdated store is unusable but not corrupt, and stays on disk until it is replaced. Its
+    // rebuild and the reason are already logged.
     if is_rebuilt && existing.outdated.is_none() {
         tracing::info!(
             from = index_of(state.position.last_log_id),
@@ -103,6 +104,7 @@ pub(crate) fn open_in(
     let shared = SharedMachine::new(state, snapshots, fatal, is_rebuilt);
     if let Some(store) = &store {
         shared.record_hash(&store.position, store.row_sum());
+        // The next snapshot has to write all of these rows.
         shared.set_rows_remaining(store.row_count());
     }
 
@@ -134,7 +136,8 @@ fn load_existing_store(
     snapshots: &Snapshots,
     log: &LogFacts<'_>,
 ) -> io::Result<ExistingStore> {
-    // There is no current store at the first start, or if the file that names it was lost.
+    // There is no current store at the first start, or if the file that names it was lost. Any
+    // remaining store is then quarantined, unless a new node has left it incomplete.
     let is_new_node = snapshots.current().is_none() && log.last_purged.is_none();
     let Some(name) = generations.current(is_new_node)? else {
         return Ok(ExistingStore { usable: None, outdated: None });

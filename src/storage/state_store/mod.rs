@@ -141,15 +141,18 @@ impl StateStore {
         if let Some(checkpoint) = store.kv.get(CHECKPOINT_KEY)? {
             store.read(&checkpoint)?;
         } else {
-            // Without a checkpoint, the store is either incomplete or in the legacy format. Every
-            // store in the current format carries the legacy "unfinished" marker, and returns here.
+            // Without a checkpoint, the store is either incomplete or in the legacy format. An
+            // incomplete one carries the legacy "unfinished" marker, for which `read` returns
+            // `None`.
             let Some(legacy) = legacy_format::read(&*store.kv, cluster_id)? else {
                 return Ok(None);
             };
-            store.write(legacy.rows.into_iter().map(Ok), Some(&legacy.position), |_| {})?;
+            let no_throttle = |_| {};
+            store.write(legacy.rows.into_iter().map(Ok), Some(&legacy.position), no_throttle)?;
             // After a downgrade, the marker makes the older release rebuild the store.
             store.kv.write(vec![legacy_format::unfinished()])?;
-            // The legacy items stay in sled. Force a compaction at the next snapshot to drop them.
+            // The legacy items stay in sled. A huge count of row versions forces a compaction at
+            // the next snapshot, which drops them.
             store.versions = u64::MAX;
         }
 
@@ -226,6 +229,8 @@ impl StateStore {
                 chunk_started = Instant::now();
             }
 
+            // `blocks` is the number that the current block will get. `versions` counts all written
+            // rows, including those that a later version has replaced.
             self.checksum.set(&key, &value, self.blocks);
             self.versions = self.versions.saturating_add(1);
             block::push(&mut block, &key, &value)?;

@@ -80,7 +80,8 @@ impl Conflicts {
         let now = clock::timer_now();
         let mut conflicts = lock(&self.0);
 
-        // Bound the table. The reported conflicts stay, because they keep the alert raised.
+        // Bound the table. The reported conflicts stay, because they keep the alert raised. If they
+        // fill the table, a further one would add nothing to that alert.
         conflicts.retain(|_, conflict| conflict.is_recent(now));
         if conflicts.len() >= PROCESSES_MAX {
             conflicts.retain(|_, conflict| conflict.is_reported);
@@ -99,7 +100,8 @@ impl Conflicts {
         let is_diverged = matches!(cause, Cause::Diverged);
         conflict.is_diverged |= is_diverged;
 
-        // A node that has only restarted can look like a duplicate for a while.
+        // A process that has committed other entries (diverged) is a conflict at once. A second
+        // process of the same member may only be a restart, so it has to persist for a while.
         let is_certain = is_diverged || now - conflict.first_seen >= DUPLICATE_GRACE;
         if !is_certain || conflict.is_reported {
             return false;

@@ -63,7 +63,8 @@ pub(super) fn check_report(
         return Err(Contradiction::Diverged);
     }
 
-    // The history is shared, so this disk must have everything that the peer remembers of it.
+    // The history is shared, so this disk must have everything that the peer remembers of it
+    // (`yours`).
     if let Err(reason) = check_not_behind(own_id, report.yours, durable.vote, durable.last) {
         return Err(Contradiction::RolledBack(reason));
     }
