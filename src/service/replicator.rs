@@ -283,8 +283,9 @@ pub trait Replicator: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>>;
 
     /// Like [`Self::forward`], for a request whose client was last known to be connected at
-    /// `connected_at`. The peer counts the delay of a write by name from that time. The default
-    /// ignores it, for test replicators that have no peer connections.
+    /// `connected_at`. The peer rejects a write by name, such as a Redis `DEL`, that arrives too
+    /// long after that time, because it could hit a later holder. The default ignores the time, for
+    /// test replicators that have no peer connections.
     fn forward_since(
         &self,
         to: NodeId,

@@ -129,6 +129,8 @@ impl Continuation<'_> {
     /// nodes are always rejected.
     pub(crate) fn decide(&self, request: &RpcRequest) -> Verdict {
         match request {
+            // A latched transaction is a single command too: a read-modify-write that the leader
+            // queues behind others on the same locks.
             RpcRequest::Propose(command)
             | RpcRequest::LatchedTxn {
                 command: command @ Command { operation: Operation::Transact(_), .. },
@@ -160,7 +162,8 @@ impl Continuation<'_> {
             // The query presents a secret id.
             Query::Lease(_) | Query::Session(_) => Verdict::Allow,
             // The run may read a holder in which it has a lease. It may also read an empty one,
-            // because the hand-over of `--on-failure keep` needs a name that is unused.
+            // because `--on-failure keep` may hand its lock over to a new holder, and first checks
+            // that the name is unused.
             Query::Holder(holder) => {
                 let leases = self.machine.holder_entries(holder);
                 Verdict::allow_now_if(leases.is_empty() || self.has_any_of(&leases))
@@ -168,13 +171,14 @@ impl Continuation<'_> {
             // A run that holds the lock may check its fencing token and read its value, but not the
             // waiters.
             Query::Fence { name, .. } | Query::Lock { name, waiters_max: 0 } => {
-                let holders = self.machine.lock(name, HOLDERS_SEARCHED_MAX, 0).holders;
+                let waiters_max = 0;
+                let holders = self.machine.lock(name, HOLDERS_SEARCHED_MAX, waiters_max).holders;
                 let is_own =
                     holders.iter().any(|holder| self.origin.is_in_metadata(&holder.metadata));
                 Verdict::allow_now_if(is_own)
             }
-            // The caller has shown that it holds a Terraform or Tracker lock, and the protocol
-            // reads these to prepare its transaction.
+            // `self.key` is set if the caller has presented the id of a Terraform or Tracker lock
+            // that it holds. The protocol sends these queries to prepare its transaction.
             Query::Keys(_) | Query::KeyPage { .. } if self.key.is_some() => Verdict::Allow,
             Query::Keys(_)
             | Query::KeyPage { .. }
@@ -221,7 +225,7 @@ impl Continuation<'_> {
                 Some(_) | None => Verdict::Reject,
             },
             // These three could start new work. They pass only as a retry, or in a form that
-            // continues what the run has.
+            // continues what the run has, which the closure returns. A session has no such form.
             Operation::OpenSession(_) => self.decide_new_work(operation, || None),
             Operation::Acquire(acquire) => self.decide_new_work(operation, || {
                 self.attach_to_duplicate(acquire).or_else(|| self.join(acquire))
@@ -231,8 +235,8 @@ impl Continuation<'_> {
             }
             Operation::RenewHolder(renewal) => Verdict::allow_now_if(self.may_renew(renewal)),
             Operation::ReleaseHolder(release) => Verdict::allow_now_if(self.may_release(release)),
-            // A kept lock belongs to an identity and not to a run, so its release by name has
-            // no second proof.
+            // A lock that is kept after a failure belongs to an identity, and not to a run. Its
+            // release presents no secret id, so the expired JWT would be the only proof.
             Operation::ReleaseKept(_)
             | Operation::ForceRelease { .. }
             | Operation::DeleteValue { .. }
@@ -266,7 +270,7 @@ impl Continuation<'_> {
         }
 
         // The tombstone of an ended lease may be dropped at any moment, after which the retry would
-        // be a new request. An attach reports how the lease ended too.
+        // be a new request. `Attach` also reports how the lease ended, and can never create one.
         if let Some(request_id) = request_id
             && let Some(lease_id) = self.machine.lease_of_request(request_id)
         {
@@ -283,7 +287,8 @@ impl Continuation<'_> {
         let holder = request.holder()?;
         let lease_id = self.machine.waiting_duplicate(request)?;
 
-        // Several runs can use one holder name, and the waiter may belong to another run.
+        // Several CI runs can use one holder name, and an expired JWT may continue only the work of
+        // the run for which it was issued.
         let leases = self.machine.holder_entries(&holder.id);
         let is_own = leases.iter().any(|lease| lease.lease_id == lease_id && self.is_own(lease));
         if !is_own {
@@ -325,7 +330,8 @@ impl Continuation<'_> {
             extras.as_deref()?;
         let AsHolder { id: holder_id, kind, only_if_held: _ } = holder.as_ref()?;
 
-        // `options_add_nothing` checks the hold times for each lock.
+        // `options_add_nothing` checks the hold times for each lock. `except` applies only to a
+        // freeze, which is rejected below.
         let AcquireOptions {
             build,
             pipeline,
@@ -376,8 +382,8 @@ impl Continuation<'_> {
 
         let mut join_request = request.clone();
         let kind = match kind {
-            // An inherited holder name could queue behind a parallel command, whereas a
-            // command-scoped lease joins.
+            // A command that inherited the holder name from its environment could queue behind a
+            // parallel command of that holder. As `CommandScoped`, it joins instead.
             LeaseKind::CommandScoped | LeaseKind::Inherited { .. } => LeaseKind::CommandScoped,
             // This restates the persistent lease that the run has, and must not prolong it.
             LeaseKind::Persistent { ttl, is_background: _ } => {
@@ -542,15 +548,17 @@ impl Continuation<'_> {
         // The lease id allows a hand-over, but no change to the receiving holder's other locks.
         let leases = self.machine.holder_entries(holder);
         let ttl = if leases.is_empty() {
-            // `Exempt` and `AtLeast` have the same effect on a new holder. But if another client
-            // creates the holder first, they neither remove nor shorten the TTL of its leases.
+            // On a new holder, `Exempt` acts like `Never` and `AtLeast` like `Ms`. But if another
+            // client creates the holder first, they neither remove nor shorten the TTL of its
+            // leases.
             match *ttl {
                 NewHolderTtl::Never => NewHolderTtl::Exempt,
                 NewHolderTtl::Ms(ttl) => NewHolderTtl::AtLeast(ttl),
                 ttl => ttl,
             }
         } else {
-            // The JWT's own run has no lease of this holder, so the name belongs to other runs.
+            // The JWT's own run (such as a CI job) has no lease of this holder, so the name belongs
+            // to other runs.
             if !self.has_any_of(&leases) {
                 return None;
             }

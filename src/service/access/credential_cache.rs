@@ -100,8 +100,9 @@ impl StaleRecords {
 }
 
 impl Credentials {
-    /// Returns the identity that a JWT proves, regardless of the time. A JWT with multiple audiences
-    /// therefore never passes to another credential when it expires, even to one with an extension.
+    /// Returns the identity that a JWT proves, regardless of the time. A JWT with multiple
+    /// audiences therefore never passes to another credential when it expires, even to one that
+    /// accepts JWTs for a while after their `exp` (`jwt_extension_ms`).
     pub(crate) fn verify_jwt(&self, text: &str) -> Result<ProvenIdentity, JwtError> {
         if let Some(proven) = self.verified_jwts.get(text) {
             return Ok(proven);
@@ -175,7 +176,8 @@ impl Credentials {
 
     /// Parses the changed records into this snapshot.
     fn update(&mut self, stale: &StaleRecords) {
-        // A new generation makes the callers that use a JWT verify it again.
+        // A new generation makes the callers that use a JWT verify it again. It is computed first,
+        // because a full reload resets `self`.
         let has_changed = stale.issuers.is_some() || !stale.credentials.is_empty();
         let generation = self.generation + u64::from(has_changed);
 
@@ -373,12 +375,14 @@ impl CredentialCache {
 
         let stale =
             self.replicator.with_machine(|machine| StaleRecords::since(current.revision, machine));
-        // This compares with the old credentials, so it must precede the update.
+        // Open streams are woken if a change may invalidate their callers. The check compares with
+        // the old credentials, so it must precede the update.
         let may_end_streams = current.may_end_streams(&stale);
         // Copy-on-write: clones the snapshot only if another caller still holds it.
         Arc::make_mut(&mut current).update(&stale);
 
-        // Store the count last, because callers that see it read `is_required` without the lock.
+        // Authentication is required once a credential exists. Store the count last, because
+        // callers that see it read `is_required` without the lock.
         let is_required = self.is_always_required || !current.index.is_empty();
         self.is_required.store(is_required, Ordering::Release);
         self.loaded_change_count.store(change_count, Ordering::Release);

@@ -174,8 +174,8 @@ impl Access {
             Ok(verified)
         })?;
 
-        // A connection keeps the permissions with which it was opened. If only an extension made
-        // its JWT valid, it must end when an administrator withdraws that extension.
+        // A credential can extend its JWTs beyond `exp`. If only that made the JWT valid when the
+        // caller authenticated (`valid_at_ms`), withdrawing the extension must end its access.
         if jwt.valid_at_ms.is_some_and(|valid_at_ms| verified.is_expired_at(valid_at_ms)) {
             return Err(JwtRestriction::Expired.into());
         }

@@ -60,8 +60,8 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
         if needs_force {
             require(credential, &[Action::Force], scope_of(name))?;
         }
-        // An acquire may create a freeze. That needs `force` if it covers names that the Redis
-        // clients of all teams share.
+        // A freeze is created by acquiring a reserved lock name. That needs `force` if it covers
+        // names that the Redis clients of all teams share.
         if matches!(command.operation, Operation::Acquire(_)) {
             check_shared_freeze(credential, name)?;
         }
@@ -138,6 +138,7 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
             require(credential, HOLD, Scope::Any)
         }
         // This finds the freeze that an operator wants to edit, and its response is not redacted.
+        // `of_freeze` gives the reserved lock name under which such freezes are stored.
         Query::FreezesOf(covers) => require(credential, FORCE, scope_of(&covers.of_freeze())),
     }
 }
@@ -152,6 +153,7 @@ pub(crate) fn require(
         return Ok(());
     }
 
+    // An empty list permits nobody. `Admin` then only fills the message.
     let action = actions.first().copied().unwrap_or(Action::Admin);
     let name = &credential.name;
     let on_scope = match scope {
@@ -191,7 +193,8 @@ pub(crate) fn permitted_prefixes(
 
 /// Removes from a response the locks that the caller may not see.
 /// Most responses need nothing removed, because their request was authorized for the locks that it
-/// names, or presented a secret id.
+/// names, or presented a secret id. For example, `FreezesOf` is authorized for one name, whereas
+/// `Freezes` can list any.
 pub(crate) fn redact(credential: &Credential, response: &mut RpcResponse) {
     match &mut response.body {
         // A search by fencing token names no lock, so it could not be authorized in advance.

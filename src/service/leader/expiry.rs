@@ -101,9 +101,10 @@ impl LeaderService {
         // is in progress, its remainder proceeds without the slack.
         let mut is_evicting = false;
         loop {
-            // From here on, every event wakes the task, so that no wakeup is lost between the scan
-            // and the sleep.
+            // This does not sleep. It clears the planned wakeup, so that every new deadline wakes
+            // the task and none is lost between the scan and the sleep.
             self.expiry_timer.sleep_until(None);
+            // A wakeup takes effect only after this timer, which limits the rate of scans.
             let next_scan = tokio::time::sleep(SCAN_INTERVAL_MIN);
             let pending = self.replicator.with_machine(PendingWork::of);
 
@@ -113,8 +114,8 @@ impl LeaderService {
             let slack_ms = if is_evicting { 0 } else { EVICTION_SLACK_MS };
             let eviction_due = pending.next_eviction_at.map(|at| at.plus_ms(slack_ms));
 
-            // Followers judge token expiry by the time of the last entry, so an expiry needs an
-            // entry.
+            // Followers judge the expiry of access tokens by the time of the last entry, so an
+            // expiry needs an entry.
             let token_due = self.access.credentials.next_expiry(pending.last_entry_at);
             let next_due = [pending.next_due, token_due, eviction_due].into_iter().flatten().min();
             // The state machine does not know that tokens expire, so it asks for no periodic
@@ -130,6 +131,7 @@ impl LeaderService {
             let has_interval_passed =
                 advance_interval.is_some_and(|interval| idle_time >= interval);
             if has_deadline_passed || has_interval_passed {
+                // Any `Advance` may start an eviction. The next round checks whether one remains.
                 is_evicting = true;
                 // `Advance` has no outcome; expiries are reported as events.
                 if self.replicator.propose(Operation::Advance.into()).await.is_err() {
@@ -138,7 +140,8 @@ impl LeaderService {
                 continue;
             }
 
-            // While the clock is stopped, a close deadline never arrives, and the task would spin.
+            // The lease clock stops if this node loses its leadership. A close deadline then never
+            // arrives, and the task would spin.
             let is_clock_stopped = previous_now == Some(now);
             previous_now = Some(now);
             let sleep_min = if is_clock_stopped { STOPPED_CLOCK_SLEEP_MIN } else { SLEEP_MIN };
@@ -147,8 +150,9 @@ impl LeaderService {
         }
     }
 
-    /// Sleeps until the next deadline or periodic `Advance`, or until the timer is woken. A wakeup
-    /// is delayed until `next_scan`.
+    /// Sleeps until the next deadline, the next periodic `Advance` (the command that moves the
+    /// lease clock), or until an event with an earlier deadline wakes the timer. A wakeup is
+    /// delayed until `next_scan`, the earliest time for the caller's next scan of the deadlines.
     async fn sleep(
         &self,
         next_due: Option<LeaseTime>,
@@ -157,7 +161,8 @@ impl LeaderService {
         sleep_min: Duration,
         next_scan: Sleep,
     ) {
-        // From here on, an event with a deadline after `next_due` need not wake the task.
+        // This only records `next_due`, so that an event with a later deadline does not wake the
+        // task.
         self.expiry_timer.sleep_until(next_due);
 
         // If nothing is pending, there is no timeout, and only a wakeup ends the sleep.

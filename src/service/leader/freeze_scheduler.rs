@@ -81,6 +81,8 @@ impl LeaderService {
         self.replicator.read_barrier().await?;
 
         let response = match request {
+            // `plan` contains the holder name, if any. `CreateNamed` is a separate request only
+            // because it needs a higher feature level.
             ScheduleRequest::Create { covers, plan }
             | ScheduleRequest::CreateNamed { covers, plan } => {
                 self.create_schedule(credential_id, covers, plan).await?
@@ -108,11 +110,12 @@ impl LeaderService {
         // name.
         let forced_by = self.access.permit_removal(credential_id, &plan)?;
 
-        // Lift the freezes before deleting the record, so that a retry after a failure can still
-        // find them.
+        // `lease_ids` lists every freeze of the schedule that may be active now. Lift them before
+        // deleting the record, so that a retry after a failure can still find them.
         for lease_id in plan.lease_ids(self.replicator.wall_ms()) {
             self.lift(lease_id, forced_by.as_deref()).await?;
         }
+        // A put without a value deletes the record.
         self.put(&key_of(id), None, RecordPrecondition::Anything).await?;
 
         tracing::info!(plan = id, covers = plan.covers.as_str(), "scheduled freeze removed");
@@ -146,11 +149,13 @@ impl LeaderService {
         let former = replaced.as_ref().map(|stored| &stored.plan);
         if let Some(former) = former {
             // Nothing needs to be stored, but a previous leader may have failed before it activated
-            // the schedule.
+            // the schedule. As its own predecessor, the schedule is kept if its freeze is rejected.
             if plan.is_equivalent(former) {
                 self.activate(former, Some(former)).await?;
                 return Ok(ScheduleResponse::Created);
             }
+            // The replacement takes the former id, and lists the former freezes that remain to
+            // lift.
             plan = plan.replacing(former, self.replicator.wall_ms(), |id| self.is_freeze_held(id));
         }
 
@@ -174,7 +179,8 @@ impl LeaderService {
         };
         let was_stored = self.put(&key, Some(&record_json), precondition).await?;
         if !was_stored {
-            // The id is taken. That is no error if an earlier attempt of this request took it.
+            // The id is taken. That is no error if an earlier attempt of this request took it. But
+            // ids have only 32 bits and can collide. `Overloaded` then means "not applied".
             let existing = self.record(&key).as_ref().and_then(read);
             let is_retry = existing.is_some_and(|existing| existing.is_same_request(&plan));
             if !is_retry {
@@ -219,7 +225,8 @@ impl LeaderService {
             && self.replicator.writes_level(LEVEL_OF_ACCOUNTS)
         {
             let own_count = self.access.schedules().count_made_by(&identity.credential.name);
-            identity.check(Resource::ScheduledFreezes, own_count as u64, 1, cluster_usage)?;
+            let added = 1;
+            identity.check(Resource::ScheduledFreezes, own_count as u64, added, cluster_usage)?;
         }
         Ok(None)
     }
@@ -319,6 +326,7 @@ impl LeaderService {
                 continue;
             }
 
+            // A request must not replace or remove the schedule during its step.
             let guard = self.schedule_mutex.lock().await;
             let result = self.reconcile(&id, now_ms).await;
             drop(guard);
@@ -341,6 +349,7 @@ impl LeaderService {
                 // The leader may have briefly lost its quorum, or its disk may be full.
                 Err(error) => {
                     delay = delay.min(RETRY_DELAY);
+                    // Warn only once, until a step of this schedule succeeds again.
                     let is_first_failure = failed.delayed.insert(id.clone());
                     if is_first_failure {
                         tracing::warn!(plan = id, %error, "start of a scheduled freeze is delayed");
@@ -364,6 +373,8 @@ impl LeaderService {
         let Some(step) = plan.step(now_ms, |lease_id| self.is_freeze_held(lease_id)) else {
             return Ok(None);
         };
+        // The schedule ends its own freezes, so the history shows no force release.
+        let forced_by = None;
         let (window, outdated_freeze) = match step {
             // A one-time schedule is over, so its record is deleted.
             SchedulerStep::Forget => {
@@ -377,7 +388,7 @@ impl LeaderService {
                 let step_after_end = plan
                     .step(now_ms, |lease_id| lease_id != outdated && self.is_freeze_held(lease_id));
                 let Some(SchedulerStep::Begin(window)) = step_after_end else {
-                    self.lift(outdated, None).await?;
+                    self.lift(outdated, forced_by).await?;
                     return Ok(None);
                 };
                 (window, Some(outdated))
@@ -405,7 +416,7 @@ impl LeaderService {
             _ => {}
         }
         if let Some(lease_id) = outdated_freeze {
-            self.lift(lease_id, None).await?;
+            self.lift(lease_id, forced_by).await?;
         }
 
         // Record the window, so that its freeze does not return after an operator has lifted it.

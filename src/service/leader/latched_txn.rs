@@ -17,8 +17,8 @@ impl LeaderService {
     /// Acquires the latches, which are in-memory FIFO mutexes per lock, and proposes the
     /// transaction if its preconditions hold. Otherwise the response contains the current state,
     /// and the latches are parked: they stay held for a short time, until the caller retries with
-    /// their `latch_id`. A transaction without writes is served as a linearizable read (P6) and
-    /// creates no log entry.
+    /// their `latch_id`. A transaction without writes is served as a linearizable read (P6 in
+    /// `docs/guarantees.md`) and creates no log entry.
     pub(super) async fn execute_latched(
         &self,
         credential_id: Option<&str>,
@@ -33,7 +33,8 @@ impl LeaderService {
         self.check_level(checked_level(command))?;
 
         // A retry keeps its parked latches even if it now has further keys, such as those of a
-        // lock's new readers. If it queued again, there would be new readers every time.
+        // lock's new readers. If it queued again, more readers could arrive meanwhile, and it would
+        // conflict every time.
         let names: BTreeSet<&LockName> = txn.ops.iter().map(|op| &op.name).collect();
         let parked = latch_id.and_then(|id| self.latches.resume(id));
         let has_timed_out = latch_id.is_some() && parked.is_none();

@@ -31,7 +31,8 @@ impl LeaderService {
         match &event.kind {
             EventKind::Granted { grant, is_attached, was_queued, is_in_group } => {
                 self.expiry_timer.due_at(grant.deadline);
-                if grant.name.frozen().is_some() {
+                let is_freeze = grant.name.frozen().is_some();
+                if is_freeze {
                     // Waiters that are exempt from the new freeze may now skip those that it
                     // blocks.
                     self.expiry_timer.wake_now();
@@ -64,6 +65,8 @@ impl LeaderService {
             EventKind::Queued { .. } | EventKind::SessionOpened { .. } => {
                 self.expiry_timer.wake_now();
             }
+            // These bring no new deadline. The leases of an ended session, and the grants after a
+            // lock-delay (`Reopened`), have their own events.
             EventKind::SessionEnded { .. }
             | EventKind::Reopened { .. }
             | EventKind::ValueChanged { .. }

@@ -86,6 +86,7 @@ impl Alarm {
     /// Describes how an operator can resolve the problem.
     pub fn advice(self) -> &'static str {
         match self {
+            // The node allocates its reserve file again, and needs as much free space besides.
             Self::DiskFull => {
                 "free twice `reserve_bytes` on the leader's disk, or transfer leadership to a \
                  node with free space: `oarlock transfer ID`"

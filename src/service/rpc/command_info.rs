@@ -91,10 +91,12 @@ const LEASE_ID_BYTES: usize = 17;
 const ACQUIRE: Option<Action> = Some(Action::Acquire);
 
 impl<'a> CommandInfo<'a> {
-    /// Classifies a command: its names in traces and in the audit log, its permission (`None` for
-    /// internal commands), and whether it may be sent again after a lost response.
+    /// Classifies a command: its name in traces and, unless `action` is set, in the audit log; its
+    /// permission (`None` for internal commands); and whether it may be sent again after a lost
+    /// response.
     /// `RetryPolicy::Never` is for a command whose delayed duplicate could undo a later change.
-    /// A command has the strictest [`DisconnectPolicy`] unless it states another one.
+    /// A command has the strictest [`DisconnectPolicy`] unless it states another one. `by_id` makes
+    /// it idempotent, and lets it continue after its client has disconnected.
     /// Commands that only keep a lease or a wait alive are audited only if they are denied.
     /// `rejected_action` names the command in the audit line of a rejection. `other_bytes` counts
     /// the strings and values that no other field covers, to estimate the size in the log.
@@ -187,6 +189,7 @@ impl<'a> CommandInfo<'a> {
         // request waits or is resumed.
         let lease_id = acquire.claims().first().map(|claim| claim.lease_id);
         let info = Self {
+            // The name of the action in the audit line of a rejection.
             rejected_action: Some("acquire"),
             disconnect: DisconnectPolicy::Stop,
             grows_state: true,
@@ -201,6 +204,7 @@ impl<'a> CommandInfo<'a> {
             return Self { lock: Some(&claim.name), ..info };
         }
 
+        // The label is the name in traces. A single lock with extras gets this label too.
         let info = Self { label: "acquire-many", claims: acquire.claims(), ..info };
         match &acquire.extras {
             Some(extras) => info.with_extras(extras, acquire.is_freeze()),
@@ -220,9 +224,11 @@ impl<'a> CommandInfo<'a> {
         if let Some(take_over) = &extras.take_over {
             self.action = "take-over";
             self.takes_over = Some(&take_over.reason);
+            // A late copy could revoke the grant of a later holder.
             self.disconnect = DisconnectPolicy::StopInFlight;
             self.other_bytes += take_over.reason.as_str().len();
         }
+        // A rejection is audited under the same action.
         self.rejected_action = Some(self.action);
 
         if let Some(FreezeBypass::All(reason)) = extras.options.bypass.as_deref() {
@@ -243,6 +249,7 @@ impl<'a> CommandInfo<'a> {
         }
 
         let Some(holder) = &extras.holder else { return self };
+        // A nested `oarlock run` sends the lease ids of the commands that enclose it.
         self.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
         // A persistent lease belongs to the holder's name, and outlives the client.
         if let LeaseKind::Persistent { ttl, is_background } = holder.kind {
@@ -379,6 +386,7 @@ impl<'a> CommandInfo<'a> {
         };
 
         let info = Self {
+            // The audit log records a rejection under this name.
             rejected_action: Some("transact"),
             disconnect: DisconnectPolicy::of_txn(txn),
             grows_state: writes_payload,

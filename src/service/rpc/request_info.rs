@@ -134,9 +134,10 @@ impl<'a> RequestInfo<'a> {
             RpcRequest::Tokens(change) => Self::credentials(change),
             RpcRequest::Schedules(change) => Self::schedules(change),
 
-            // Nodes send these to each other, without a credential. State hashes and counts reveal
-            // nothing about locks, and the gateway has already authorized the client's command that
-            // caused a count.
+            // Nodes send these to each other, without a credential. State hashes, statistics on
+            // clients and a node's usage counters per identity (`MeterReadings`) reveal nothing
+            // about locks. The gateway has already authorized the client's command that asks for
+            // the statistics.
             RpcRequest::StateHashes => {
                 Self::new("compare", Nothing, Effect::ReadsNode).since(LEVEL_OF_STATE_HASHES)
             }
@@ -155,7 +156,7 @@ impl<'a> RequestInfo<'a> {
                 Self::new("read", Nothing, Effect::IdempotentWrite).since(LEVEL_OF_WORKLOADS)
             }
 
-            // Only the gateway of the waiting request has its lease id.
+            // The lease id is proof enough: only the gateway of the waiting request has it.
             RpcRequest::ClientClosed(_) => Self::new("wait", Nothing, Effect::IdempotentWrite)
                 .since(LEVEL_OF_CLOSED_CONNECTIONS),
         }
@@ -252,11 +253,13 @@ impl<'a> RequestInfo<'a> {
                     // The credential inherits its permissions from its identity.
                     info.since_cluster_level(LEVEL_OF_ACCOUNTS)
                 } else if rights.iter().any(|right| right == "backup") {
+                    // Older releases do not know this permission.
                     info.since(LEVEL_OF_BACKUP_PERMISSION)
                 } else {
                     info
                 }
             }
+            // A workload, such as a CI job, authenticates with a JWT instead of an access token.
             CredentialRequest::CreateForWorkload(_) => {
                 Self::credential_change("create-token", Effect::Write)
                     .since_cluster_level(LEVEL_OF_WORKLOADS)
@@ -266,7 +269,8 @@ impl<'a> RequestInfo<'a> {
                     .since_cluster_level(LEVEL_OF_EXTENDED_JWTS)
             }
             // The id of an access token is random. Any other id is the name of an identity, which
-            // may have a new credential by the time that a late request arrives.
+            // may have a new credential by the time that a late request arrives. Such a revocation
+            // therefore stops when its client disconnects.
             CredentialRequest::Revoke { id } => {
                 let is_name = id.starts_with(CERTIFICATE) || id.starts_with(WORKLOAD);
                 let info = Self::credential_change("revoke-token", Effect::IdempotentWrite);
@@ -300,7 +304,8 @@ impl<'a> RequestInfo<'a> {
     }
 
     /// Classifies a change of scheduled freezes, which is always audited. `since_cluster_level`
-    /// gives the feature level that all nodes must have reached.
+    /// gives the feature level that all nodes must have reached. A freeze is an acquire with
+    /// options, so every schedule needs at least `LEVEL_OF_OPTIONS`.
     fn schedules(change: &'a ScheduleRequest) -> Self {
         use RequiredPermission::{AnyLock, Freeze};
 
@@ -315,7 +320,8 @@ impl<'a> RequestInfo<'a> {
                     .since_cluster_level(LEVEL_OF_NAMED_HOLDERS)
             }
             // The request has only an id. The leader checks the scope after it has loaded the
-            // schedule.
+            // schedule. A removal only ends what that id names, so it may continue after its client
+            // has disconnected.
             ScheduleRequest::Remove { .. } => Self::new(
                 "remove-plan",
                 AnyLock(route_actions::REMOVE_SCHEDULE),

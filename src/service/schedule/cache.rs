@@ -95,13 +95,15 @@ impl Schedules {
     fn take_changes(&mut self, machine: &Machine) -> Vec<(String, Option<Record>)> {
         // The number of records is part of the version, because a deletion does not change the
         // revision.
-        let version = (machine.record_revision(), machine.fills().records.used);
+        let record_count = machine.fills().records.used;
+        let version = (machine.record_revision(), record_count);
         let cached_version = self.version.replace(version);
         if cached_version == Some(version) {
             return Vec::new();
         }
 
-        // Collect the schedules that may have changed.
+        // Collect the schedules that may have changed. `records_changed_since` includes the
+        // deletions at `revision` itself.
         let prefix = key_of("");
         let changed_keys =
             cached_version.and_then(|(revision, _)| machine.records_changed_since(revision));

@@ -202,8 +202,9 @@ impl ScheduledFreeze {
     /// active, and `self.last` is the latest window that was recorded as frozen.
     fn own_step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<SchedulerStep> {
         // Find the active freeze. It may not be that of `last`, because a previous leader may have
-        // failed after creating the freeze and before recording it.
-        // The fallback window is the one that a leader freezes if it cannot evaluate the schedule.
+        // failed after creating the freeze and before recording it. For a weekly window, a second
+        // `Begin` finds that freeze and records it. The fallback window is the one that a leader
+        // freezes if it cannot evaluate the schedule.
         let one_time_window = self.one_time_window();
         let mut candidates =
             self.last.or(one_time_window).into_iter().chain(self.fallback_window());
@@ -245,6 +246,7 @@ impl ScheduledFreeze {
     pub(crate) fn freeze(&self, window: Window, now_ms: u64) -> Option<Command> {
         // The maximum hold time ends the freeze even if no scheduler does. It must be at least a
         // second, so a window with less time left is not frozen.
+        // The cap is for the window of an unreadable schedule, which has no end.
         let remaining_ms = window.until_ms.saturating_sub(now_ms).min(MAX_HOLD_MS_MAX);
         let max_hold = MaxHold::new(remaining_ms).ok()?;
 

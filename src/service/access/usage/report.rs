@@ -59,6 +59,7 @@ impl UsageReport {
         let identities = known_identities(replicator, &credentials.index, only_name);
 
         let schedule_count = access.schedules().count();
+        // `fills` returns each cluster-wide limit, such as that on leases, with its current usage.
         let utilization = replicator.with_machine(Machine::fills);
         // Some capacity for freezes is reserved, so the limits are higher with the `force`
         // permission.
@@ -71,7 +72,8 @@ impl UsageReport {
             replicated_limits(replicator, &utilization, schedule_count, everyone_has_force);
         let mut report = Self { identities: BTreeMap::new(), limits };
 
-        // The state machine knows only hashes of names, so each identity claims its accounts.
+        // The state machine knows an account only by a hash: of the identity's name or, below
+        // feature level 7, of a credential's id. Each identity therefore claims its accounts.
         let mut unclaimed_ids: BTreeSet<AccountId> =
             replicator.with_machine(|machine| machine.account_ids().collect());
         for (name, identity) in &identities {

@@ -54,7 +54,8 @@ impl Service {
             let has_leader = matches!(timeout(RETRY_DELAY, leader_known).await, Ok(Ok(_)));
 
             let status = self.replicator.status();
-            // The instance id takes the place of a secret in the request, and zero means unknown.
+            // The instance id, the random id of this node's data directory, takes the place of a
+            // secret in the request. Zero means unknown.
             let own_record = status.members.iter().find(|member| member.id == status.node_id);
             let Some(recorded) = own_record.filter(|member| member.instance_id != 0) else {
                 // A node that has just joined has not applied the membership yet.

@@ -23,6 +23,7 @@ impl Service {
         context: &RequestContext,
         mut schedule: ScheduledFreeze,
     ) -> Result<Result<(ScheduledFreeze, ScheduleStatus), ScheduleError>, ServiceError> {
+        // Serialization cannot fail. `covers` is the lock name or prefix to freeze.
         let plan = serde_json::to_string(&schedule).unwrap_or_default();
         let covers = schedule.covers.clone();
         // A schedule with a holder name can replace an earlier one. That needs a higher feature
@@ -101,7 +102,7 @@ impl Service {
         let request_id = request_id.unwrap_or_else(|| RequestId((self.ids)()));
         let id = format!("{:08x}", request_id.digest());
         // The lease ids of the schedule's freezes are derived from the secret. The leader fills in
-        // the creator, the last frozen window and the replaced freezes later.
+        // the creator, the last frozen window and the freezes of a replaced schedule later.
         let secret = Secret((self.ids)());
         ScheduledFreeze {
             id,

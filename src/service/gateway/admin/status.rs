@@ -76,14 +76,17 @@ impl Service {
         let calls_waiting = self.leader.calls_waiting();
 
         let replicator = self.replicator.as_ref();
-        let schedule_count = count_records(replicator, &key_of(""));
-        // The status shows the limits of ordinary callers, without the reserve for operators.
-        let has_force = false;
+        // The key for an empty id is the prefix of all schedules.
+        let schedule_prefix = key_of("");
+        let schedule_count = count_records(replicator, &schedule_prefix);
         let identity_count = count_records(replicator, identity::RECORDS);
         let issuer_record_count = count_records(replicator, issuer::RECORDS);
 
-        // `fills` has the usage of each limit, as it applies to a caller without the `force`
-        // permission. `open_identities` and `usage` are left to `metrics_state`.
+        // The status shows the limits of ordinary callers, without the reserve for operators.
+        let has_force = false;
+        // `stoppages` are the alarms that block grants. `fills` has the usage of each limit, where
+        // "answers" is the deduplication table. `open_identities` and `usage` are left to
+        // `metrics_state`.
         NodeState {
             status: self.replicator.status(),
             leadership,

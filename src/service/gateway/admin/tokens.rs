@@ -61,6 +61,7 @@ impl Service {
         request: IdentitiesRequest,
     ) -> Result<Result<Vec<IdentityChange>, CredentialError>, ServiceError> {
         let is_dry_run = request.dry_run;
+        // The copy serves only the wait below, which a dry run skips.
         let edits = if is_dry_run { Vec::new() } else { request.edits.clone() };
         let changes = match self.send(context, typed::identities(request)).await?.body {
             Ok(changes) => changes,
@@ -70,8 +71,8 @@ impl Service {
             return Ok(Ok(changes));
         }
 
-        // The client expects its next request to this node to see the change. Only the response
-        // lists the identities that `prune` has removed.
+        // The client expects its next request to this node to see the change, so wait a limited
+        // time for it. Only the response lists the identities that `prune` has removed.
         let removals = changes.iter().filter(|change| change.kind == ChangeKind::Remove);
         let removed_names: BTreeSet<&String> = removals.map(|change| &change.name).collect();
         wait_until_applied(|| self.has_applied_edits(&edits) && self.has_removed(&removed_names))
@@ -178,7 +179,8 @@ impl Service {
             return Ok(Err(error));
         }
 
-        // The client expects its next request to this node to see the change.
+        // The client expects its next request to this node to see the change. The wait is bounded,
+        // and its timeout is no error, because the change is committed.
         wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
         Ok(Ok((id, token)))
     }
@@ -212,7 +214,8 @@ impl Service {
     }
 }
 
-/// Builds the request that creates a credential.
+/// Builds the request that creates a credential. `is_first` is for the first administrator, whose
+/// creation requires no credential.
 fn create_request(
     id: String,
     hash: Option<Hash>,
@@ -222,11 +225,13 @@ fn create_request(
     let NewCredential { name, rights, ttl_ms, quotas, kind } = params;
     let rights = rights.iter().map(ToString::to_string).collect();
 
+    // A JWT credential has no secret to hash, and the leader derives its id from its name.
     if let CredentialKind::Jwt { conditions, extension_ms } = kind {
         let quotas = quotas.set().collect();
         let workload = Box::new(WorkloadRequest { name, conditions, rights, ttl_ms, quotas });
 
-        // Without an extension, the request keeps the form that release 0.3.0 decodes.
+        // An extension keeps a JWT valid beyond its expiry. Without one, the request keeps the form
+        // that release 0.3.0 decodes.
         return match extension_ms {
             0 => CredentialRequest::CreateForWorkload(workload),
             jwt_extension_ms => {

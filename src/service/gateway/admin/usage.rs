@@ -25,7 +25,9 @@ impl Service {
         let only_name = if sees_all { None } else { Some(caller.name()) };
         let mut report = self.local_usage(only_name);
 
-        // Each node counts connections and rates by itself.
+        // Each node counts connections and rates by itself, and `MeterReadings` requests those
+        // counts. It needs no credential (`None`), because `only_name` already restricts it to what
+        // the caller may see.
         let status = self.replicator.status();
         let member_ids = status.members.iter().map(|member| member.id);
         let requests = member_ids.filter(|id| *id != status.node_id).map(|id| async move {

@@ -137,8 +137,8 @@ impl Service {
         }
         let mut subject = subject(request);
         if let RpcRequest::Schedules(ScheduleRequest::Remove { id }) = request {
-            // Log the frozen name instead of the id, which is client input and means nothing once
-            // the schedule is removed.
+            // Log the name or prefix that the scheduled freeze (`plan`) covers. Its id is client
+            // input, and means nothing once the schedule is removed.
             let plan = record(self.replicator.as_ref(), &key_of(id)).as_ref().and_then(read);
             subject.locks = plan.iter().map(|plan| plan.covers.of_freeze()).collect();
         }
@@ -179,7 +179,8 @@ impl Service {
     }
 
     /// Requires permission for one of `actions` on the scope, and audits a denial. For a prefix, a
-    /// permission on any part of it is sufficient.
+    /// permission on any part of it is sufficient. The audit line has the text `request`, and lists
+    /// no locks.
     pub fn permit_partial(
         &self,
         caller: &Caller,
@@ -187,9 +188,9 @@ impl Service {
         scope: Scope<'_>,
         request: fmt::Arguments<'_>,
     ) -> Result<(), ServiceError> {
-        // The check also rejects a credential that is no longer valid, so it always runs. If no
-        // part of the prefix is permitted, checking the prefix itself produces the denial.
-        // Otherwise (`None` means all of it), a permission on any name is enough.
+        // If no part of the prefix is permitted, checking the prefix itself produces the denial. If
+        // some of it is, or all of it (`None`), the check with `Scope::Any` only has to reject a
+        // credential that is no longer valid.
         let required_scope = match scope {
             Scope::Prefix(prefix) => {
                 match self.access.permitted_prefixes(caller, actions, prefix) {
@@ -226,6 +227,7 @@ impl Service {
             identity,
             jwt: None,
             rejected_jwt: None,
+            // The caller has no account, so the audit log itself limits the rate of these lines.
             budget: AuditBudget::Unauthenticated,
             action: &request.to_string(),
             locks: &[],
@@ -270,7 +272,8 @@ impl Service {
         // Without a listener, there is no audit log.
         let Some(listener) = self.call_listener.get() else { return };
 
-        // The budget limits the rate of such lines, so that a denied client cannot flood the log.
+        // A denied client must not flood the log, so `budget` tells the listener whether the caller
+        // has exceeded its rate of such lines.
         let end = CallEnd::Failed(error);
         let budget = charge(caller, end);
         listener(&AuditedCall {

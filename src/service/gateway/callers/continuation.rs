@@ -77,7 +77,8 @@ impl Service {
             return Ok(request);
         }
 
-        // A stale state may lack the run's lease, or still show it after another run has the name.
+        // The verdict depends on what the JWT's run (its CI job or pod) holds. A stale state may
+        // lack the run's lease, or still show it after another run has taken the name.
         self.catch_up_within(context).await?;
         let now = self.lease_time_for(context, &request).await?;
         match self.verdict(caller, &request, now) {
@@ -106,7 +107,8 @@ impl Service {
     /// Terraform and Tracker. `has_id` recognizes the payload of that lock.
     ///
     /// An expired JWT gets a context for the current grant of the lock if it has acquired that
-    /// lock, and `None` if the named lock is free. Any other caller keeps its context.
+    /// lock, and `None` if the lock of a `KeySearch::Name` is free. Otherwise it is rejected. Any
+    /// other caller keeps its context.
     pub async fn continue_with_key(
         &self,
         context: &RequestContext,

@@ -85,6 +85,7 @@ impl Service {
                 let lease = replicator.with_machine(|machine| machine.lease(id));
                 matches!(lease, LeaseView::Held(_) | LeaseView::Waiting { .. })
             }
+            // A failure report has work to do as long as one of its leases is left.
             UpkeepTarget::Leases(ids) => {
                 ids.iter().any(|id| self.is_live(UpkeepTarget::Lease(*id)))
             }

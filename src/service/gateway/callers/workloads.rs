@@ -106,7 +106,8 @@ impl Service {
             None => Box::pin(self.poll_clocks_for_first_jwt()).await?,
         };
 
-        // Even by the earliest possible time, the JWT is too old to continue running work.
+        // A restriction, such as expiry, limits a JWT to continuing running work. Reject the JWT if
+        // it is too old even for that, by the earliest possible time.
         let mut restriction = jwt.restriction_at(now.earliest_ms);
         if let Some(reason) = restriction
             && now.earliest_ms >= jwt.continues_until_ms()
@@ -119,7 +120,8 @@ impl Service {
             restriction = Some(JwtRestriction::ClocksDisagree);
         }
 
-        // Lets a later verification notice that an extension which made the JWT valid is gone.
+        // A credential can extend the validity of its JWTs beyond `exp`. With this time, a later
+        // verification can tell that the JWT relied on an extension that has been withdrawn.
         let valid_at_ms = restriction.is_none().then_some(now.earliest_ms);
         let presented = PresentedJwt::new(text, jwt, generation, valid_at_ms);
         Ok(Caller::of_workload(identity, presented, restriction))

@@ -78,8 +78,8 @@ impl CommandBatch {
 impl Service {
     /// Sends a request to the leader as part of `batch` if it can, and otherwise on its own.
     ///
-    /// Only a request that is sent on its own can wait in a queue. It is dropped if `abandoned`
-    /// completes first, which is not polled before then.
+    /// Only a request that is sent on its own can wait in a queue, so `abandoned` is polled only
+    /// for such a request. If it completes first, the request is dropped.
     pub async fn call_in_batch<E: From<ServiceError>>(
         &self,
         context: &RequestContext,
@@ -103,6 +103,7 @@ impl Service {
                     retry_context = Some(context.clone().within(remaining));
                     is_ambiguous = !error.is_not_applied();
                 }
+                // The request has had no effect: it cannot be batched, or has to wait.
                 None => {}
             }
         }

@@ -55,8 +55,8 @@ impl<'a> Cancellable<'a> {
             return Vec::new();
         }
 
-        // The client is still connected, but it may disconnect before it reads the response. The
-        // flag lets the protocol report the grant in that case.
+        // The client is still connected, but it may disconnect before it reads the response. Record
+        // the possible grant, so that the protocol can report it as undelivered in that case.
         if !self.is_cancelled() {
             self.cancellation.record_possible_grant();
             return Vec::new();
@@ -96,9 +96,9 @@ impl<'a> Cancellable<'a> {
     }
 }
 
-/// Returns the commands of a request that may have acquired a lock.
-/// The response to a single command is not examined, because the caller has already ruled out one
-/// that certainly granted nothing.
+/// Returns the commands of a request that may have acquired a lock. The response to a single
+/// command is not examined, because the caller has already ruled out one that certainly granted
+/// nothing. `response` is `None` if the result is not available.
 pub(crate) fn acquiring_commands<'a>(
     request: &'a RpcRequest,
     response: Option<&Result<RpcResponse, ServiceError>>,

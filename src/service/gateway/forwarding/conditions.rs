@@ -78,8 +78,9 @@ impl Service {
         }
     }
 
-    /// Reads the keys of a transaction at the leader, and restricts its writes to that state. After
-    /// `None`, the caller retries the read. After `Unavailable`, it sends the write unchanged.
+    /// Reads the keys of a transaction at the leader, and makes that state a precondition of its
+    /// writes, so that a delayed copy cannot change a later holder's key. After `None`, the caller
+    /// retries the read. After `Unavailable`, it sends the write unchanged.
     async fn read_keys_of(
         &self,
         leader: NodeId,
@@ -122,8 +123,9 @@ impl Service {
             return Some(Condition::NoEffect(response(self.replicator.lease_now(), outcome)));
         };
 
-        // The holders of a shared lock must end in one command. Otherwise, a client that has joined
-        // them since the read would keep working. Freezes are independent of each other.
+        // An exclusive lock has only one grant, and freezes are independent of each other. But the
+        // holders of a shared lock must end in one command. Otherwise, a client that has joined
+        // them since the read would keep working.
         let can_end_separately = first_holder.mode == Mode::Exclusive || name.frozen().is_some();
         let fits_into_batch =
             lock.holders.len() <= TOKENS_MAX && self.is_at_level(LEVEL_OF_BATCHES);
@@ -165,6 +167,8 @@ fn txn_condition(txn: &Txn, views: Vec<KeyView>, now: LeaseTime) -> Condition {
                 let has_same_payload = op.put().is_some_and(|put| put.payload == payload);
                 ActualKeyState::Held { token, has_same_payload }
             }
+            // The lock is not usable as a key: it is held without a payload, waited for, in a
+            // lock-delay or frozen.
             KeyView::Other(contention) => ActualKeyState::Other(contention),
         };
         let outcome = Outcome::Rejected(Rejection::Unexpected { op_index, actual });
@@ -199,8 +203,8 @@ fn is_txn_conflict(txn: &Txn, received: &RpcResponse) -> bool {
 /// Merges the results of the force releases by token. Returns `None` if none of them ended a grant.
 /// The holders have then changed since they were read, and the caller starts over.
 fn merge_force_releases(received: RpcResponse) -> Result<Option<RpcResponse>, ServiceError> {
-    // The count matters only if the response is no batch, and then yields a single error.
-    let RpcResponse { now, body: results } = split_response(Ok(received), 1);
+    let errors_if_no_batch = 1;
+    let RpcResponse { now, body: results } = split_response(Ok(received), errors_if_no_batch);
     let is_not_applied =
         |result: &BatchedResult| result.as_ref().is_err_and(ServiceError::is_not_applied);
     let is_none_applied = results.iter().all(is_not_applied);

@@ -351,8 +351,9 @@ impl Service {
         result
     }
 
-    /// Step 2, deadline: authorizes a request and ends it at its deadline. A request that waits
-    /// also ends when its credential is revoked or this node loses contact with the quorum.
+    /// Authorizes a request and ends it at its deadline (step 2 of "The path of a request" in
+    /// `lib.rs`). A request that waits also ends when its credential is revoked or this node loses
+    /// contact with the quorum.
     pub(super) async fn call_with_deadline(
         &self,
         context: &RequestContext,
@@ -365,6 +366,7 @@ impl Service {
             return Err(ServiceError::ShuttingDown);
         }
 
+        // Describe the request in its trace span. If it names no lock, the response may.
         let has_lock_name = span_attributes::of_call(&request, traces::record);
         let may_wait = RequestInfo::of(&request).wait().is_some();
         // After one call of a series has timed out, the client no longer waits for the others.
@@ -438,8 +440,10 @@ impl Service {
             let context = RequestContext::new(context.caller.clone());
             for lease_id in leases {
                 let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
-                // If a release fails, the lock may stay held. That is counted, and the outcome of
-                // the request is unknown.
+                // If a release fails despite its retries, the outcome of the request is unknown,
+                // and the remaining leases are left held. With `None` for the response, `count`
+                // reports every acquire of the request as possibly held. Only a cancellable request
+                // has undelivered leases.
                 if let Err(error) = self.call_as(&context, release).await
                     && let Some(cancellable) = &pending.cancellable
                 {
@@ -448,16 +452,15 @@ impl Service {
                 }
             }
 
-            // Nothing is held any more, so the request counts as not applied.
+            // Nothing is held any more, and `NoLeader` is the error that means "not applied".
             Err(ServiceError::NoLeader)
         })
     }
 
-    /// Step 3, retry: sends the request to the current leader, local or remote, until it gets a
-    /// final result.
-    /// `may_send` is false if a disconnect of the client has cancelled the request. A write by
-    /// name, such as a Redis `DEL`, gets a condition when it is forwarded, so that a delayed copy
-    /// cannot hit the next holder. A local write crosses no link, and needs none.
+    /// Sends the request to the current leader, local or remote, until it gets a final result (step
+    /// 3 of "The path of a request" in `lib.rs`). A write by name, such as a Redis `DEL`, gets a
+    /// condition when it is forwarded, so that a delayed copy cannot hit the next holder. A local
+    /// write crosses no link, and needs none.
     async fn retry_at_leader(
         &self,
         pending: &mut PendingRequest<'_>,
@@ -494,12 +497,13 @@ impl Service {
                 // task can cancel the request first.
                 yield_now().await;
             }
+            // A disconnect has cancelled the request. `NoLeader` is the error for "not applied".
             if !self.may_send(pending).await {
                 return Err(pending.final_error(ServiceError::NoLeader));
             }
 
-            // The leader may have changed during the yield. If an attempt at the former leader
-            // carried the new term, the new leader could not prove that it was never applied.
+            // The leader may have changed during the yield. The attempt must be recorded with its
+            // own leader's term, because only a later term can prove that it was never applied.
             let current = *leadership.borrow();
             if self.leader_in(&current) != Some(leader) {
                 continue;
@@ -606,6 +610,7 @@ impl Service {
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
         // appears. A request that waits in a queue also ends at shutdown, so that its client can
         // resume at another node.
+        // The original request decides, because a retry may have replaced it with an attach.
         let may_wait = RequestInfo::of(pending.original()).wait().is_some();
         let has_other_leader =
             |current: &Leadership| self.leader_in(current).is_some_and(|id| id != leader);
@@ -652,7 +657,8 @@ impl Service {
             // that the protocol's task can cancel the request first.
             yield_now().await;
             let may_send = self.may_send(pending).await;
-            // Nothing was applied. The caller retries after `NoLeader`, unless the client is gone.
+            // The read failed, the leader changed or the client disconnected, so nothing is sent.
+            // The caller retries after `NoLeader`, unless the client is gone.
             let Some(condition) = condition.filter(|_| may_send) else {
                 return Err(ServiceError::NoLeader);
             };

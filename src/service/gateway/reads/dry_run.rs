@@ -65,7 +65,8 @@ impl Service {
             // same error as the real request.
             self.send(context, typed::holder(holder.id.clone())).await?;
         }
-        // A pipeline or the options of a holder may need a higher level than the reads.
+        // That read checks only the feature level of named holders. The options of a named holder,
+        // or a pipeline name, may need a higher one.
         let checks_level = acquire.holder().is_some() || acquire.pipeline().is_some();
         if is_permitted && checks_level && self.is_below_level(command.level()) {
             return Err(ServiceError::NotUpgraded);

@@ -209,7 +209,9 @@ impl Service {
     /// lost lease. Infers this from the history, for cluster feature levels that do not store the
     /// cause.
     async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
-        let TypedQuery { query, decoder } = typed::history(lock.name.clone(), None, SHARED_MAX);
+        // Read the latest grants, newest first. `SHARED_MAX` bounds the search for shared holders.
+        let before = None;
+        let TypedQuery { query, decoder } = typed::history(lock.name.clone(), before, SHARED_MAX);
         let response = query_local(self.replicator.as_ref(), &query).await;
         // Without a history, a loss cannot be ruled out.
         let Ok(RpcResponse { body: page, .. }) = decoder.of(response) else { return false };

@@ -59,8 +59,9 @@ fn merge(mut merged: RecentGrants, other: RecentGrants) -> RecentGrants {
         Some(end) => Reverse(end.wall_ms),
     });
 
-    // The result is complete only where both inputs are. The earlier cursor makes the next search
-    // skip nothing under either prefix.
+    // The result is complete only from the later of the two times. An input that has scanned no
+    // grant has `None`, which `max` ignores. The earlier cursor makes the next search skip nothing
+    // under either prefix.
     merged.complete_from_wall_ms = merged.complete_from_wall_ms.max(other.complete_from_wall_ms);
     merged.has_more |= other.has_more;
     merged.next = merged.next.min(other.next);

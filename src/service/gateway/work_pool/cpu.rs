@@ -44,9 +44,9 @@ fn start_thread() -> io::Result<Worker> {
         let _ = thread_tx.send((work, running_tx));
 
         // This task blocks until the thread drops `running_tx`, which tells the runtime that work
-        // is in progress. The paused clock of a test would otherwise jump to the next timeout. The
-        // jobs cannot run on this blocking thread itself: they run at a low priority, storage uses
-        // the thread too, and a process without privileges cannot raise a priority again.
+        // is in progress. The paused clock of a test would otherwise jump to the next timeout.
+        // `work` cannot run on tokio's blocking threads, which storage uses too: it needs a low
+        // priority, and a process without privileges cannot raise a priority again.
         tokio::task::spawn_blocking(move || running_rx.recv());
     }))
 }

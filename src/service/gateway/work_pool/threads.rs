@@ -91,8 +91,8 @@ impl PoolThreads {
             state.unstarted_threads -= 1;
         }
 
-        // Each tenant has its own bounded queues, so a flood of jobs is rejected for that tenant
-        // only.
+        // A tenant is an identity, or an anonymous connection. Each has its own bounded queues, so
+        // a flood of jobs is rejected for that tenant only.
         let queue = state.queue_of(tenant);
         let jobs = match length {
             JobLength::Short => &mut queue.short,
@@ -100,7 +100,7 @@ impl PoolThreads {
         };
         if jobs.len() >= QUEUED_JOBS_MAX {
             drop(state);
-            // The private account of a connection has no identity to warn the operator about.
+            // An anonymous connection has no identity to warn the operator about.
             if matches!(tenant.id, TenantId::Identity(_)) {
                 tenant.account.record_rejection(Resource::Cpu);
             }

@@ -271,7 +271,8 @@ impl Credential {
     pub fn decode(key: &str, value: &[u8]) -> Option<Self> {
         let id = key.strip_prefix(RECORDS)?;
         let record: CredentialRecord = serde_json::from_slice(value).ok()?;
-        // An unknown version may have fields that this binary would ignore.
+        // Feature levels 7 and 8 each added a version with new fields. An unknown version may have
+        // fields that this binary would ignore.
         if !matches!(record.version, VERSION | VERSION_AT_LEVEL_7 | VERSION_AT_LEVEL_8) {
             return None;
         }

@@ -69,7 +69,7 @@ struct KeyRecord {
 
 impl Issuer {
     /// Replaces the published keys. Any other key is retired: for [`CONTINUATION_MS`], its JWTs can
-    /// still continue running work.
+    /// still continue what they have started, but cannot start anything new.
     pub(crate) fn publish(&mut self, published: BTreeSet<PublicKey>, now_ms: u64) {
         let mut retired: Vec<(u64, PublicKey)> = Vec::new();
         for (key, retired_at_ms) in std::mem::take(&mut self.keys) {

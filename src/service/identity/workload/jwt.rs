@@ -200,8 +200,8 @@ impl<'a> UnverifiedJwt<'a> {
         ClaimMismatch { claim, value: claim_of(&self.payload, claim) }.into()
     }
 
-    /// Checks that a key of the issuer has signed the JWT. Returns the time at which that key was
-    /// retired, if it was.
+    /// Checks that a key of the issuer has signed the JWT. If the issuer no longer publishes that
+    /// key, returns the time at which it was retired. The JWT can then only continue running work.
     fn check_signature(&self, issuer: &Issuer, issuer_name: &str) -> Result<Option<u64>, JwtError> {
         // The library must not judge the claims: it would use this node's clock, and reject an
         // expired JWT that can still continue running work.

@@ -69,12 +69,12 @@ impl LeaderService {
     }
 
     /// Lists the writes for a request, and checks the state that would result from them.
-    /// `latest` also includes the credentials of a snapshot that was just installed.
     async fn plan_identity_changes(
         &self,
         request: &IdentitiesRequest,
     ) -> Result<Plan, CredentialError> {
         let stored = BTreeMap::from_iter(all_identities(self.replicator.as_ref()));
+        // `latest` also includes the credentials of a snapshot that was just installed.
         let credentials = self.access.credentials.latest();
         let by_name = CredentialsByName::of(&credentials.index);
 
@@ -98,7 +98,7 @@ impl LeaderService {
         }
 
         // JWT credentials need a known issuer and an audience of their own, and cannot be
-        // administrators.
+        // administrators. A dry run assumes the issuers that will be added before the real run.
         check_workloads(&credentials, &plan.written, &plan.revoked_ids, request.assumed_issuers())
             .map_err(CredentialError::Invalid)?;
 
@@ -123,6 +123,7 @@ impl LeaderService {
         // retry reports only the rest.
         for IdentityChange { name, kind, details } in &plan.changes {
             tracing::info!(audit = true, name, ?kind, ?details, "changing identity");
+            // Raft runs on the same runtime, and a long list must not starve it.
             yield_now().await;
         }
 
@@ -181,7 +182,7 @@ impl Plan {
         let mut written = Vec::new();
 
         // The identity's JWT credential, of which it has at most one, follows the JWT conditions in
-        // its settings. One that was created on its own is not revoked.
+        // its settings. If the settings never had any, it was created directly, and is not revoked.
         let workload = credentials.iter().find(|credential| credential.jwt_conditions().is_some());
         let loses_jwt = old_settings.jwt.is_some() && new_settings.jwt.is_none();
         let revoked = if loses_jwt { workload } else { None };

@@ -68,8 +68,8 @@ impl LeaderService {
         } else if let Some(previous) = &previous
             && previous.url == issuer.url
         {
-            // This is still the same issuer, so the keys that it no longer publishes are retired,
-            // and their JWTs can continue running work.
+            // This is still the same issuer. `record_fetch` retires the keys that it no longer
+            // publishes: for a while, their JWTs can continue running work, but start none.
             issuer.keys.clone_from(&previous.keys);
         }
 
@@ -102,13 +102,16 @@ impl LeaderService {
         let dependents = credentials.index.all().filter(|credential| {
             credential.jwt_conditions().is_some_and(|conditions| conditions.issuer == name)
         });
+        // The error lists only the first few.
         let dependent_ids: Vec<String> =
             dependents.take(NAMES_MAX).map(|credential| credential.id.clone()).collect();
         if !dependent_ids.is_empty() {
             return Ok(CredentialResponse::Rejected(CredentialError::IssuerInUse(dependent_ids)));
         }
 
-        // The records decide, because an interrupted change can leave keys without a main record.
+        // An issuer is stored as a main record and further records with its keys. Any of them
+        // counts, because an interrupted change can leave keys without a main record. Writing an
+        // empty map deletes them all.
         let existed = !self.stored_records(name).is_empty();
         if existed {
             self.write_issuer(name, &BTreeMap::new()).await?;

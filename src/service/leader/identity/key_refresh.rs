@@ -142,7 +142,9 @@ impl LeaderService {
         due.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Fetches and stores the keys of one issuer, finishes its demand, and returns its name.
+    /// Fetches and stores the keys of one issuer, and finishes its demand, which is a request for
+    /// an early fetch because a JWT had an unknown key. Returns the name, which tells the caller
+    /// which of its concurrent fetches has ended.
     async fn refresh_issuer(&self, name: String) -> String {
         // The issuer may have been removed, or given fixed keys, since the fetch was demanded.
         let mut has_failed = false;

@@ -44,7 +44,8 @@ impl LeaderService {
             CredentialRequest::ChangeIdentities(request) => {
                 self.exclusively(self.change_identities(&request)).await?
             }
-            // This takes the mutex itself, after it has fetched the keys.
+            // Changes run one at a time. This one first fetches the issuer's keys, which must not
+            // block the others.
             CredentialRequest::PutIssuer(request) => self.put_issuer(&request).await?,
             CredentialRequest::RemoveIssuer(name) => {
                 self.exclusively(self.remove_issuer(&name)).await?
@@ -86,7 +87,7 @@ impl LeaderService {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
         }
         // A JWT credential needs a known issuer and an audience of its own, and cannot be an
-        // administrator.
+        // administrator. The empty lists say that nothing is revoked, and no issuer is added.
         let written = std::slice::from_ref(&credential);
         if let Err(reason) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
@@ -100,7 +101,7 @@ impl LeaderService {
             return Ok(CredentialResponse::Rejected(CredentialError::NotUpgraded));
         }
 
-        // At the limit, an expired credential has to give way.
+        // At the limit, delete an expired credential, however recently it has expired.
         let is_full = self.access.credentials.latest().index.len() >= CREDENTIALS_MAX;
         if is_full && !self.delete_first(self.expired_credentials(Retention::NONE)).await? {
             let limit = u64::try_from(CREDENTIALS_MAX).unwrap_or(u64::MAX);
@@ -123,8 +124,8 @@ impl LeaderService {
             return Ok(CredentialResponse::Rejected(CredentialError::Exists));
         }
 
-        // Followers see the lease clock only in the log, so the timer must plan an entry for the
-        // expiry.
+        // A follower's lease clock advances only with log entries, so the timer must propose an
+        // entry when the credential expires.
         if credential.expires_at.is_some() {
             self.expiry_timer.wake_now();
         }
@@ -233,6 +234,7 @@ fn build_credential(request: CredentialRequest, now: LeaseTime) -> Option<Creden
             requests_per_second,
             locks,
             sessions,
+            // This marks the first administrator, which matters only for the checks in `create`.
             first: _,
         } => {
             let proof = match hash {
@@ -251,6 +253,8 @@ fn build_credential(request: CredentialRequest, now: LeaseTime) -> Option<Creden
             };
             Some(Credential { id, name, proof, rights, expires_at, quotas, jwt_extension_ms: 0 })
         }
+        // A workload authenticates with JWTs. The extension keeps them valid after their `exp`,
+        // and is 0 in the first form.
         CredentialRequest::CreateForWorkload(workload) => build_workload(*workload, 0, now),
         CredentialRequest::CreateForExtendedWorkload { workload, jwt_extension_ms } => {
             build_workload(*workload, jwt_extension_ms, now)

@@ -7,7 +7,7 @@ use crate::identity::auth::credential::Credential;
 use crate::identity::auth::permission::{Action, Scope};
 
 /// Checks the state that results if the credentials in `written` are stored and those in `revoked`
-/// are deleted. The issuers in `assumed_issuers` count as existing.
+/// are deleted. `assumed_issuers` count as existing: a dry run has planned them, but stored none.
 pub(crate) fn check_workloads(
     stored: &Credentials,
     written: &[Credential],

@@ -30,7 +30,8 @@ impl LeaderService {
         join: JoinRequest,
         status: &ClusterStatus,
     ) -> Result<MembershipResponse, ServiceError> {
-        // For any node other than a member, this is a join request with an invalid secret.
+        // An address change is sent as a join request without a secret, in which the instance id
+        // identifies the member. Any other sender gets the error for an invalid join token.
         let Some(member) = find_member(&join, status) else {
             return Ok(MembershipResponse::Rejected(MembershipError::Token(
                 JoinTokenError::Unknown,

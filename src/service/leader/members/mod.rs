@@ -95,7 +95,8 @@ impl LeaderService {
             MembershipRequest::Promote(node_id) => {
                 self.change_membership(MemberChange::Promote(node_id)).await?
             }
-            // The record of a removal would use up this id and all lower ones.
+            // New members get ids above all removed ones, so the removal of an id that was never
+            // used would use up that id and all lower ones.
             MembershipRequest::Remove { node_id, .. }
             | MembershipRequest::Replace { old: node_id, .. }
                 if self.is_unused_id(node_id)? =>
@@ -125,7 +126,8 @@ impl LeaderService {
     ) -> Result<MembershipResponse, ServiceError> {
         let cluster_id = self.replicator.status().cluster_id.unwrap_or_default();
 
-        // At the limit, an expired invitation has to give way.
+        // At the limit, delete an expired invitation. `Retention::NONE` selects one however
+        // recently it has expired.
         let count = self.replicator.with_machine(|machine| machine.cluster_records(INVITE).count());
         if count >= INVITATIONS_MAX
             && !self.delete_first(self.expired_invitations(Retention::NONE)).await?
@@ -141,8 +143,8 @@ impl LeaderService {
                 return Err(ServiceError::Overloaded("no node IDs are left".to_owned()));
             };
 
-            // Ids are never reused, so all below `next` count as taken, and a large gap could
-            // exhaust them.
+            // Ids are never reused, so all below `next` count as taken. A requested id far above
+            // `next` would use up all those that it skips.
             let node_id = requested_id.unwrap_or(next);
             if node_id < next {
                 return Ok(MembershipResponse::Rejected(MembershipError::IdUsed { next }));
@@ -282,7 +284,7 @@ impl LeaderService {
         }
 
         // Bind the token to this instance before adding it, so that no second instance can join
-        // under the same node id.
+        // under the same node id. `newly_bound` is `None` if an earlier attempt has done that.
         if let Some(invitation) = newly_bound {
             let precondition = unchanged_since_read(record.as_ref());
             if !self.put(&invitation_key, Some(&invitation.to_string()), precondition).await? {
@@ -326,11 +328,11 @@ impl LeaderService {
         self.record_removed(node_id).await
     }
 
-    /// Removes a member.
+    /// Removes the member `node_id` with `change`, which is its removal or its replacement.
     ///
-    /// The `leaving` record is written first, so that the next leader can finish if this one fails
-    /// after the membership change. The record is not deleted if the change is rejected, because
-    /// another removal may be in progress. It has no effect on a current member.
+    /// The `leaving` record is written first, so that the next leader can record the removal if
+    /// this one fails after the membership change. The record is not deleted if the change is
+    /// rejected, because another removal may be in progress. It has no effect on a current member.
     async fn remove_member(
         &self,
         node_id: NodeId,
@@ -365,6 +367,7 @@ impl LeaderService {
     pub(super) async fn finish_removals(&self) {
         loop {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+            // A removal starts with a `LEAVING` record, which `record_removed` deletes at its end.
             let leaving_ids: Vec<NodeId> = self.replicator.with_machine(|machine| {
                 machine
                     .cluster_records(LEAVING)

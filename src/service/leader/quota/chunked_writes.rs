@@ -44,6 +44,7 @@ impl LeaderService {
             return Ok(None);
         }
         let Some(quota) = identity.quota(resource) else { return Ok(None) };
+        // The factor is 1, except for a write of Terraform state by the holder of its lock.
         let bytes_max = u64::from(quota) * u64::from(quota_factor);
 
         // `in_flight` is what concurrent commands have reserved, which the state does not show yet.
@@ -60,8 +61,9 @@ impl LeaderService {
             let is_release = |op: &&TxnOp| op.mutation == Mutation::Release;
             let deleted = self.charged_bytes(account, chunks.clone().filter(is_release))
                 + self.bytes_freed_by_puts(account, txn);
-            let remaining = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
-            remaining + amount <= deleted || total.saturating_sub(deleted) <= bytes_max
+            let kept_chunks = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
+            let new_value_bytes = kept_chunks + amount;
+            new_value_bytes <= deleted || total.saturating_sub(deleted) <= bytes_max
         };
         if !is_allowed {
             return Err(identity.over_quota(resource, quota));

@@ -120,6 +120,7 @@ impl LeaderService {
     }
 
     /// Checks a command against the local state, and returns a copy that is charged to the payer.
+    /// The receipt counts what the command adds to the usage until the state includes it.
     ///
     /// For a transaction in a batch, the quota on locks is left to the state machine, because the
     /// transactions before it may release locks.
@@ -129,8 +130,8 @@ impl LeaderService {
         command: &Command,
         grouping: Grouping,
     ) -> Result<(Command, Receipt), ServiceError> {
-        // Until the cluster reaches this feature level, some members could not decode a value's
-        // command with an account.
+        // Until the cluster reaches this feature level, some members could not decode a `SetValue`
+        // that names the account to charge.
         let is_value = matches!(command.operation, Operation::SetValue { .. });
         if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
             return Ok((command.clone(), Receipt::default()));
@@ -180,7 +181,8 @@ impl LeaderService {
     /// state machine does not know.
     ///
     /// A share is the part of a cluster-wide limit that one identity may use, so that some is left
-    /// for the others.
+    /// for the others. `quota_factor` multiplies the payload quota. It is 1, except for a write of
+    /// Terraform state by the holder of its lock.
     fn check_demand(
         &self,
         identity: &Identity,
@@ -210,9 +212,9 @@ impl LeaderService {
         }
 
         // Payload bytes and freezes stay reserved until the command is applied. Otherwise
-        // concurrent commands could exceed a quota together. A value that is written in chunks has
-        // a rule of its own.
-        // Its old and new chunks exist together during the upload, so it may use twice the quota.
+        // concurrent commands could exceed a quota together. The receipt holds the reservations.
+        // A value that is written in chunks may use twice the quota, because its old and new chunks
+        // exist together during the upload. Any other write is reserved by the ordinary rule.
         let bytes = Increase {
             resource: Resource::PayloadBytes,
             amount: demand.payload_bytes,
@@ -251,7 +253,8 @@ impl LeaderService {
         receipt: Receipt,
         outcome: Outcome,
     ) -> Result<Outcome, ServiceError> {
-        // Even a rejected command has cost a log entry. Without a quota, this only counts.
+        // Even a rejected command has cost a log entry. `None` is the quota: the use is only
+        // measured, and not limited.
         payer.identity.account.spend(Resource::Writes, 1, None);
         if let Outcome::Rejected(Rejection::OverQuota { limit }) = outcome {
             return Err(self.over_quota(payer, command, limit));
@@ -266,7 +269,8 @@ impl LeaderService {
             payer.identity.account.spend(Resource::RequestIds, 1, None);
         }
 
-        // The state now includes what was reserved.
+        // The receipt counted the command's payload bytes and freeze while they were in flight. The
+        // state includes them now.
         drop(receipt);
         Ok(outcome)
     }
@@ -313,8 +317,9 @@ fn check_stored_shares(
     Ok(())
 }
 
-/// Reserves an increase if it fits into the identity's quota and share, together with the
-/// identity's other commands in flight.
+/// Reserves an increase if it fits into the identity's quota and its share of the cluster-wide
+/// limit, together with the identity's other commands in flight. `quota_factor` is 1, except while
+/// the holder of a Terraform lock writes its state, which a rejection would lose.
 fn reserve(identity: &Identity, increase: &Increase) -> Result<Charge, ServiceError> {
     let Increase { resource, amount, account_used, mut cluster_usage, quota_factor } = *increase;
 
@@ -323,10 +328,11 @@ fn reserve(identity: &Identity, increase: &Increase) -> Result<Charge, ServiceEr
         return Ok(Charge::default());
     }
 
-    // Reserve before the check, so that a concurrent command sees this one.
-    let (charge, in_flight) = identity.account.hold(resource, amount);
-    let used = account_used + in_flight;
-    cluster_usage.used += in_flight;
+    // Reserve before the check, so that a concurrent command sees this one. A rejection drops
+    // `charge`, which undoes the reservation.
+    let (charge, reserved_before) = identity.account.hold(resource, amount);
+    let used = account_used + reserved_before;
+    cluster_usage.used += reserved_before;
 
     if let Some(quota) = identity.quota(resource)
         && used.saturating_add(amount) > u64::from(quota) * u64::from(quota_factor)

@@ -159,9 +159,9 @@ impl RequestTracer {
         if let Some(route) = route {
             inner.set_attribute(KeyValue::new("http.route", route));
         }
-        if let Some(at) = self.at {
-            inner.set_attribute(KeyValue::new("server.address", at.ip().to_string()));
-            inner.set_attribute(KeyValue::new("server.port", i64::from(at.port())));
+        if let Some(listen_address) = self.at {
+            inner.set_attribute(KeyValue::new("server.address", listen_address.ip().to_string()));
+            inner.set_attribute(KeyValue::new("server.port", i64::from(listen_address.port())));
         }
         span
     }

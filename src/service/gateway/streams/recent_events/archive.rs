@@ -155,7 +155,7 @@ fn sample(events: &[Event]) -> Vec<Sample<'_>> {
 
 /// Returns busy prefixes that together cover at least half of the samples, each with the last
 /// revision to evict. Longer prefixes are chosen first, so `teams/shop/` is evicted rather than
-/// `teams/`.
+/// `teams/`. A sample is the key and the revision of an event.
 fn busy_prefixes(mut samples: Vec<Sample<'_>>) -> Vec<(Vec<u8>, u64)> {
     samples.sort_unstable();
     let remaining_max = samples.len() / 2;
@@ -176,8 +176,9 @@ fn busy_prefixes(mut samples: Vec<Sample<'_>>) -> Vec<(Vec<u8>, u64)> {
             break;
         }
 
-        // Take the samples under the prefix. The latest `KEPT_SAMPLES` of them are spared, so the
-        // eviction ends at the revision of the sample before those.
+        // Take the samples under the prefix. Even a busy prefix keeps its latest events, so the
+        // eviction ends at the sample before the last `KEPT_SAMPLES`, or at the oldest sample if
+        // there are no more than those.
         let start = samples.partition_point(|(key, _)| *key < prefix);
         let count = samples[start..].partition_point(|(key, _)| key.starts_with(prefix));
         let mut revisions: Vec<u64> =

@@ -22,7 +22,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Registers a reader of the events from `from_revision` on that match one of `interests`.
+    /// Registers a reader of the events from `from_revision` on that match one of `interests`. An
+    /// interest is a lock name, a channel, or a prefix of either.
     pub(super) fn open(
         shared_buffer: Arc<Mutex<Buffer>>,
         from_revision: u64,
@@ -36,9 +37,9 @@ impl Cursor {
         // The index has not examined past events for this reader, so any of them may concern it.
         let mut buffer = lock(&shared_buffer);
         let starts_in_past = from_revision < buffer.next_revision;
-        let pending =
+        let unread_revisions =
             if starts_in_past { Some(from_revision..=buffer.next_revision - 1) } else { None };
-        let id = buffer.readers.add(pending, Arc::clone(&wake));
+        let id = buffer.readers.add(unread_revisions, Arc::clone(&wake));
         for interest in interests.keys() {
             buffer.readers.add_interest(id, interest.clone());
         }
