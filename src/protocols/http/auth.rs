@@ -66,10 +66,12 @@ pub(super) async fn authorize(
     // handlers apply the quota.
     if actions == route_actions::ANY {
         // These routes report the caller's own identity and usage. A team must be able to look up
-        // the quota that it has used up, so `false` charges a separate budget.
+        // the quota that it has used up, so they are charged like upkeep for an unknown lease
+        // (`false`), which has a separate budget.
         caller.count_upkeep(|| false)?;
     } else if route.is_acquire(method) {
-        // A waiter that reconnects would lose its queue position during a pause for the rate.
+        // The retry of a known request may exceed the rate. A waiter that reconnects would
+        // otherwise lose its queue position while it backs off.
         let may_proceed = caller.try_count_request()
             || acquire_ids.await.is_some_and(|ids| app.service.allows_retry(&caller, ids));
         if !may_proceed {

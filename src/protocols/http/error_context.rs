@@ -105,7 +105,7 @@ impl App {
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
         let estimate_ms = if context.is_reserved {
             // A reservation is a lease that needs no renewals. Typical hold times do not predict
-            // its length, so use its deadline. With `None`, they count only the waiters ahead.
+            // its length, so use its deadline. `typical_ms(None)` adds only the waiters ahead.
             let deadline = first_holder.and_then(|holder| holder.deadline);
             let reserved_ms = translate::remaining(deadline, now);
             reserved_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))
@@ -135,6 +135,7 @@ impl App {
         contention: &Contention,
         now: LeaseTime,
     ) -> ApiError {
+        // These are the lock's recent grants, latest first.
         let grants = self.service.grants_before(holder, &contention.name).await;
         let last_grant =
             grants.iter().find(|grant| holder_fields::belongs_to(&grant.metadata, holder));

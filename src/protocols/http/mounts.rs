@@ -50,8 +50,9 @@ pub(super) async fn serve(
     prefix: &'static str,
     request: HttpRequest,
 ) -> Response {
-    // Clients of these protocols have only one address, so at a shutdown their connection gets a
-    // last request, whose response announces the close. HTTP/2 needs none, because it has `GOAWAY`.
+    // Clients of these protocols have only one address, and cannot retry at another node. At a
+    // shutdown, their connection therefore stays open briefly, so that the response to one more
+    // request can announce the close. HTTP/2 announces it with `GOAWAY`.
     if request.version() != Version::HTTP_2 {
         app.client.set_has_one_address();
     }
@@ -79,7 +80,8 @@ pub(super) async fn serve(
 }
 
 /// Authenticates a request by a bearer token, by a token sent as the Basic password, or by the
-/// client certificate. Charges the connection and the request to the caller.
+/// client certificate. Charges the connection and the request to the caller. `prefix` is the path
+/// prefix of the protocol, and serves only to describe the request.
 async fn authorize(
     app: &App,
     prefix: &'static str,

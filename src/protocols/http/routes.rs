@@ -58,6 +58,9 @@ pub(super) fn routes() -> Vec<(Route, Methods, Summaries)> {
 }
 
 /// Locks, leases, named holders and sessions.
+///
+/// `except` requires other permissions for some methods. `upkeep` marks renewals and releases, and
+/// `acquire` marks acquires, because the rate quota has exemptions for both.
 #[rustfmt::skip]
 fn lock_routes() -> Vec<(Route, Methods, Summaries)> {
     let fast_op = |operation| move |request: ApiRequest| dispatch_routed(operation, request);
@@ -148,6 +151,9 @@ fn failure_routes() -> Vec<(Route, Methods, Summaries)> {
 }
 
 /// Freezes, values, and queries about locks and the caller.
+///
+/// Each route names the actions that permit it: `PROBE` is inspect or acquire, and `HOLD` is
+/// acquire. `except` sets other actions for single methods.
 #[rustfmt::skip]
 fn data_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
@@ -215,6 +221,9 @@ fn data_routes() -> Vec<(Route, Methods, Summaries)> {
 }
 
 /// The cluster, its members and backups.
+///
+/// If the node has an administration listener, only that serves the `ADMINISTER` routes. The backup
+/// routes get the same restriction from `for_administration`.
 #[rustfmt::skip]
 fn administration_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
@@ -310,7 +319,7 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
     ]
 }
 
-/// Probes, metrics and static content.
+/// Probes, metrics and static content. A route without actions (`&[]`) is public.
 #[rustfmt::skip]
 fn node_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
@@ -462,6 +471,7 @@ async fn run_route(State(route): State<Route>, mut request: HttpRequest, next: N
         let (parts, mut body) = request.into_parts();
         let peer = parts.extensions.get::<Peer>();
         let credentials = credentials::credentials_of(&parts.headers, peer);
+        // Awaited only for an acquire over the rate quota, to recognize the retry of a waiter.
         let ids = acquire_ids::of_request(&parts, &mut body);
         let authorized = auth::authorize(&app, &route, &parts.method, credentials, ids).await;
         let app = match authorized {

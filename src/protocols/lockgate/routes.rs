@@ -106,6 +106,7 @@ impl Lockgate {
     ) -> Result<Response, ParseError> {
         match route {
             LockgateRoute::Lock(LockAction::Acquire, prefix) => {
+                // The client's address goes into the owner of the lease.
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
                 self.acquire(&prefix, request, address, JsonObject::read(body)?).await
             }
@@ -114,7 +115,8 @@ impl Lockgate {
                 Ok(self.renew_or_release(action, &prefix, request, &handle).await)
             }
             LockgateRoute::NewClient => {
-                // The body is only validated. The lease id is merely a source of random bits.
+                // This werf endpoint requires JSON in a POST, but uses none of it. The lease id is
+                // merely a source of random bits.
                 optional_body(&parts.method, body)?;
                 let random_bits = self.service.mint_lease_id().0;
                 let id = uuid::Builder::from_random_bytes(random_bits.to_be_bytes()).into_uuid();
@@ -165,6 +167,7 @@ impl Lockgate {
             }
             // Clients read an ordinary failure from the `err` field of a successful response.
             Err(LockgateError::Message(message)) => failed_acquire(message),
+            // The caller is unauthenticated, or lacks a permission.
             Err(denial) => error_response(denial),
         })
     }

@@ -187,7 +187,8 @@ impl ConnectionLimit {
             let User::Identity(_) = user else { continue };
 
             for (slot, _) in connections.values() {
-                // The connections of an identity usually have the same caller. One check is enough.
+                // A slot stores the caller that last used its connection. That is usually the same
+                // for all connections of an identity, and one check is then enough.
                 let caller = slot.caller();
                 if caller.is_same(&last_allowed) {
                     continue;
@@ -222,7 +223,8 @@ impl ConnectionLimit {
 
     /// Charges a connection to a caller that has authenticated on it.
     fn charge(&self, slot: &ConnectionSlot, caller: &Caller) -> Result<(), ServiceError> {
-        // An anonymous caller leaves the connection with its current user.
+        // A connection is charged to a user: an identity or, at first, its source address. An
+        // anonymous caller does not change that user.
         let Some(account) = caller.account() else { return Ok(()) };
 
         // A connection goes over the limit only while the table is locked, so this check is final.
@@ -251,9 +253,11 @@ impl ConnectionLimit {
             listener.evict_from_largest_user(own_connections)
         };
 
-        // An eviction has made room, so the limits are not checked again.
+        // An eviction has made room, so the limits are not checked again. Without one, `charge`
+        // rejects a connection beyond the quota or the share.
         let charge_result = if has_evicted {
-            Ok(account.hold(Resource::Connections, 1).0)
+            let (charge, _held_before) = account.hold(Resource::Connections, 1);
+            Ok(charge)
         } else {
             caller.charge(Resource::Connections, usage_of_others)
         };

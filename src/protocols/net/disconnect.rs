@@ -240,8 +240,9 @@ impl AsyncRead for WatchedStream {
             Ok(()) if !is_eof => self.idle_since = None,
             // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
-                // A process that exits with unread data resets its connection.
-                // Any other error means that the network lost the client, which may reconnect.
+                // A process that exits with unread data resets its connection. Any other error
+                // means that the network lost the client. It may reconnect, so its waiter keeps the
+                // full grace period.
                 if error.kind() != io::ErrorKind::ConnectionReset {
                     self.client.0.is_lost.store(true, Ordering::Release);
                 }

@@ -154,6 +154,7 @@ fn spawn_connection(
     stopping: &watch::Sender<bool>,
 ) {
     let address = accepted.address();
+    // The task owns the guard, which removes the connection's slot from the table when dropped.
     let guard = limits.connections.accept(address.ip());
     let slot = guard.0.clone();
     let peer = Peer {

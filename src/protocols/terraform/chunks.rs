@@ -22,8 +22,8 @@ pub(super) struct ChunkedState {
     pub(super) chunks: Vec<(LockName, Payload)>,
 }
 
-/// Splits a compressed state into chunks if necessary. `id` makes the chunk names differ from those
-/// of other versions of the state.
+/// Splits a compressed state into chunks if necessary. `id` belongs to no lease: it is only a
+/// unique number, which makes the chunk names differ from those of other versions of the state.
 pub(super) fn split_state(
     state: &LockName,
     compressed: &[u8],

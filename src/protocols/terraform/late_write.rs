@@ -46,12 +46,14 @@ impl LateWrite<'_> {
         // The disconnect has cancelled the original request.
         let request = backend.request.detached();
         let backend = backend.with_request(&request);
-        // The serial is the number by which Terraform orders the versions of a state.
+        // The serial is the number by which Terraform orders the versions of a state. Parsing a
+        // state is expensive, so it runs on the work pool.
         let serial = serial_of(work, self.state.clone()).await?;
 
         let mut attempts = 1;
         loop {
-            // The tokens are read first. If the state changes afterwards, the commit fails.
+            // Each version of a state has its own fencing token. The tokens are read before the
+            // serial, so that the commit fails if the state changes afterwards.
             let (lock_token, state_token) = backend.tokens().await?;
             let stored_serial = stored_serial(&backend, work).await?;
             let is_stored_newer = match (stored_serial, serial) {

@@ -59,7 +59,8 @@ impl Terraform {
         Self(service)
     }
 
-    /// Runs the operation of Terraform's HTTP backend that the path and the method select.
+    /// Runs the operation of Terraform's HTTP backend that the path and the method select. An
+    /// invalid path or method is reported even if the authentication has failed.
     async fn respond(
         &self,
         auth: AuthResult,
@@ -91,8 +92,9 @@ impl Terraform {
             StateAction::Unlock => unlock(&backend, body).await?,
             StateAction::Read => return read(&backend).await,
             StateAction::Write => {
-                // A write under a lock continues running work, which even an expired JWT may do. If
-                // its lock is free, it gets the error for a lost lock.
+                // Like an unlock, a write under a lock continues running work, which even an
+                // expired JWT may do. Such a JWT gets no context if its lock is free, and
+                // `KeyView::Free` converts to the error that the lock was lost.
                 let context = match lock_id(&parts.uri) {
                     Some(id) => backend.upkeep_context(&id).await?.ok_or(&KeyView::Free)?,
                     None => request.clone(),
@@ -216,11 +218,12 @@ async fn write(
     // checks it again.
     if let Err(error) = backend.check_write(id.as_deref(), writer).await {
         // A write with a lock id was counted like a renewal, without a charge to the rate quota.
-        // Without this charge, a retry loop would not appear in the usage.
+        // Record it in the usage, still without a charge, so that a retry loop is visible.
         if id.is_some()
             && let Some(account) = caller.account()
         {
-            account.spend(Resource::Requests, 1, None);
+            let quota = None;
+            account.spend(Resource::Requests, 1, quota);
         }
         return Err(error);
     }
@@ -228,9 +231,10 @@ async fn write(
     // The lock's holder has already changed the infrastructure, and must be able to record that.
     // Only a write without a lock is therefore rejected at the CPU quota.
     let pool = &backend.service.work;
+    let connection_id = None;
     let work = match id {
-        Some(_) => pool.start_over_quota(caller, None),
-        None => pool.start(caller, None)?,
+        Some(_) => pool.start_over_quota(caller, connection_id),
+        None => pool.start(caller, connection_id)?,
     };
     let Some(compressed) = compression::compress(&work, state.clone()).await? else {
         let message = format!(
@@ -242,7 +246,8 @@ async fn write(
 
     let result = backend.write(id.as_deref(), &compressed, writer, Replaces::Any).await;
     match &id {
-        // The client has disconnected, but this may be the only record of its changes.
+        // The client has disconnected, but this may be the only record of its changes. It is stored
+        // anyway, unless the lock has ended or the stored state is newer.
         Some(lock_id) if result.is_err() && backend.request.is_cancelled() => {
             let late_write = LateWrite { lock_id, state, compressed: &compressed, writer };
             late_write.store(backend, &work).await

@@ -60,8 +60,9 @@ impl Backend<'_> {
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
-        // The owner is Terraform's `Who` without an address, and the run and subject of a JWT.
-        let owner = with_subject(owner(&info.who, None), &request.caller);
+        // The owner is Terraform's `Who`, followed by the CI run and the subject of any JWT.
+        let client_address = None;
+        let owner = with_subject(owner(&info.who, client_address), &request.caller);
 
         let result = service.change_as(request, holder, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
@@ -151,6 +152,7 @@ impl Backend<'_> {
                     }
                     changes.insert(lock.clone(), Mutation::Release);
                 }
+                // The lock has another id, or is unavailable for a reason other than Terraform.
                 held => return Err(held.into()),
             }
             Ok(())
@@ -296,8 +298,8 @@ impl Backend<'_> {
         // One transaction replaces the state, makes its chunks permanent, and deletes the old ones.
         let commit = |keys: &KeySnapshot, changes: &mut BTreeMap<LockName, Mutation>| {
             let writer = self.writer(keys, id, anonymous)?;
-            // A late write, whose client has disconnected, may replace only the version that it was
-            // compared with.
+            // A write whose client has disconnected has checked that the stored state is older than
+            // its own. That check holds only for the version that it read.
             if let Replaces::Version(token) = replaces
                 && token != token_of(view(keys, state))
             {
@@ -312,6 +314,7 @@ impl Backend<'_> {
         };
 
         // The chunks are uploaded first. Their names are recorded, to discard them after a failure.
+        // `anonymous` owns them only if the lock has no holder.
         let mut uploaded = Vec::new();
         let upload = async {
             for (name, chunk) in &chunks {

@@ -225,6 +225,7 @@ pub(crate) async fn handle_request(
     let stopwatch = Stopwatch::start();
     let route = request.kind.route();
     let credentials = credentials::credentials(request.authorization, Some(peer));
+    // Only parsed above the rate quota, which the retry of a known acquire may exceed.
     let ids = async { acquire_ids::of_body(request.body, request.idempotency_key) };
 
     let result = match auth::authorize(app, route, &request.method, credentials, ids).await {

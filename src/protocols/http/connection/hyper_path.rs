@@ -59,6 +59,7 @@ pub(crate) async fn serve(
     let address = peer.address;
 
     let stream = HyperStream::new(stream);
+    // Without a result, the connection must be dropped without a further response.
     let Some(result) = run_hyper(&stream, Arc::clone(&connection), end).await else { return };
     // Nothing more can be sent unless hyper has given up its handle of the socket.
     let Some(mut stream) = stream.into_inner() else { return };
@@ -80,6 +81,8 @@ pub(crate) async fn serve(
         return;
     }
 
+    // `is_sending` means that the node has ended the connection, so the client may still be
+    // sending. Unread input would cause a reset, which can discard the last response.
     let closed = if is_sending.load(Ordering::Acquire) {
         close_and_drain(&mut stream).await
     } else {
@@ -161,6 +164,7 @@ async fn run_hyper(
     // The node is ending the connection. Let the current request finish first.
     connection.as_mut().graceful_shutdown();
     let last_response = unless_abandoned(connection, poll_abandoned);
+    // This is `None` if the grace period ends, or if the client disconnects first.
     reason.finish_response(address, last_response).await.flatten()
 }
 
@@ -180,8 +184,8 @@ async fn handle(
     let is_get = request.method() == Method::GET;
     let mut response = respond(api, request).await;
 
-    // This is the case if the node is stopping, the connection is over the limit, or its credential
-    // is revoked. Only an error response pays for the lookup of the credential.
+    // A response is the last if the node is stopping, the connection is over the limit, or its
+    // credential is revoked. Only an error response pays for the lookup of the credential.
     if is_last_response(&api.app, !response.status().is_success()) {
         announce_close(&mut response);
     }
@@ -189,8 +193,8 @@ async fn handle(
     let allows_slow_reader = response.extensions().get::<SlowReaderAllowed>().is_some();
     peer.write_timeout.allow_slow_reader(allows_slow_reader);
 
-    // The node closes the connection while the client may still be sending. That input must be
-    // drained, or a reset could discard the response.
+    // With `Connection: close`, the node closes the connection while the client may still be
+    // sending. The flag makes `serve` drain that input, or a reset could discard the response.
     if response.headers().contains_key(CONNECTION) {
         is_sending.store(true, Ordering::Release);
     }

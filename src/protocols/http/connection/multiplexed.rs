@@ -63,7 +63,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Serves requests until the client disconnects or the connection must close.
 ///
 /// Once `closing` is set, the requests that have already been read are completed, and no more are
-/// read. The task that sets the flag polls this future afterwards.
+/// read. The task that sets the flag polls this future afterwards. Responses are sent in the order
+/// of the requests, except that a numbered request is answered as soon as it completes.
 pub(crate) async fn serve(
     app: &App,
     peer: &Peer,
@@ -89,7 +90,8 @@ pub(crate) async fn serve(
                     && let Some(request) = input.next()
                 {
                     // A single request has nothing to share a batch with, so it is sent
-                    // individually.
+                    // individually. Numbered requests in flight do not count: they may just be
+                    // waiting for a lock.
                     let is_only_request =
                         is_first && inflight.ordered.is_empty() && input.bytes.is_empty();
                     is_first = false;
@@ -224,6 +226,7 @@ impl<'a> InflightRequests<'a> {
             while let Poll::Ready(Some(response)) = self.ordered.poll_next_unpin(context) {
                 response.write(output);
             }
+            // The client matches these responses by their number, so they need not be in order.
             while let Poll::Ready(Some(response)) = self.numbered.poll_next_unpin(context) {
                 response.write(output);
             }

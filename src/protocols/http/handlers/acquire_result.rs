@@ -46,6 +46,7 @@ impl AcquireContext {
             Vec::new()
         };
 
+        // These options only serve to explain a rejection.
         let acquire = match &command.operation {
             Operation::Acquire(acquire) => Some(acquire),
             _ => None,
@@ -129,7 +130,8 @@ async fn acquire_error(
                 .await
                 .unwrap_or_else(|| ended.name.clone());
             let error = wait_timeout(app, &LeaseEnd { name, ..ended.clone() }).await;
-            // This checks all requested locks. The name matters only if there is just one.
+            // This checks all of `context.locks`. That list is empty for a request of a single
+            // lock, which `ended.name` then supplies.
             return error.with_frozen_or_kept(context.frozen_or_kept(app, &ended.name));
         }
         Rejection::LeaseGone(ended) if ended.end_reason == EndReason::Superseded => {
@@ -154,7 +156,8 @@ async fn acquire_error(
     if !matches!(rejection, Rejection::LockHeld(_)) {
         return error;
     }
-    // List the requested locks that are frozen or kept: the rejection describes only one lock.
+    // List the requested locks that are frozen, or kept after a failed command: the rejection
+    // describes only one lock.
     let error = error.with_frozen_or_kept(context.frozen_or_kept(app, &contention.name));
 
     // Tell the client if only the last holder's minimum hold time keeps the lock closed.

@@ -95,7 +95,8 @@ pub(crate) async fn many(
     let holder = holder_fields::holder(app, &options, fields)?;
 
     let acquire = acquire_many(app, request, idempotency_key).await?;
-    // The named holder and `once` are options too, so without options there is nothing to add.
+    // The named holder and `once` (the start of a scheduled job) are options too, so without
+    // options there is nothing to add.
     if options == wire::Terms::default() {
         return Ok(acquire.into());
     }
@@ -145,7 +146,8 @@ async fn acquire(
     Ok(Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras: None })
 }
 
-/// Validates a request for several locks, and translates it to one atomic acquire.
+/// Validates a request for several locks, and translates it to one atomic acquire. The caller adds
+/// the options, such as a named holder, as `extras`.
 async fn acquire_many(
     app: &App,
     request: wire::AcquireManyRequest,

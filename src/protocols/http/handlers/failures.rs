@@ -45,8 +45,8 @@ struct FailedLease {
     problem: Option<ProblemBody>,
 }
 
-/// `POST /v1/failures` releases or keeps the leases of failed work in one command. Possession of
-/// the lease ids authorizes it.
+/// `POST /v1/failures` ends the leases of failed work in one command or, with `keep`, leaves their
+/// locks held until a client releases them. Possession of the lease ids authorizes it.
 pub(crate) async fn report(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::FailureRequest = request.json().await?;
     let lease_ids = parse_lease_ids(&params.lease_ids)?;
@@ -97,7 +97,8 @@ async fn describe(app: &App, result: &outcome::FailedLease, now: LeaseTime) -> F
     };
 
     let error = match result {
-        // The usual text of this rejection is about the locks of an acquire.
+        // For one lease of a report, this rejection means that it cannot be kept, that is, stay
+        // held after the failure. Its usual text is about the locks of an acquire.
         outcome::FailedLease::Rejected(Rejection::ClaimsInvalid) => Some(ApiError::bad_request(
             "`keep` requires a lease on a lock with a TTL of its own; this lease is unchanged",
         )),
@@ -121,11 +122,12 @@ pub(crate) async fn release_kept(mut request: ApiRequest) -> Result<Response, Ap
     body::expect_nothing(&request.bytes().await?)?;
     let sent_id = command::request_id(parameters.text("request_id"), request.idempotency_key()?)?;
 
-    // A kept lock stays held after its work has failed. It does not expire, so its release can wait
-    // for a retry, and is never exempt from the rate limit. `false` charges the separate budget for
-    // unknown leases, which a loop of acquires does not exhaust.
+    // A kept lock stays held after its work has failed. Other releases are exempt from the rate
+    // limit, but this lock does not expire, so its release can wait for a retry. `count_upkeep`
+    // charges it to a second rate budget, which a loop of acquires does not exhaust.
     let app = &request.app;
-    app.caller().count_upkeep(|| false)?;
+    let is_exempt = || false;
+    app.caller().count_upkeep(is_exempt)?;
 
     let release = ReleaseKept {
         name: lock,

@@ -149,6 +149,7 @@ pub(crate) async fn dispatch_routed(
         FastPathTarget::Acquire(lock) if sse::is_requested(request.headers()) => {
             return locks::acquire_with_events(app, lock, idempotency_key, body).await;
         }
+        // `may_wait` lets an acquire queue for its `wait_ms`, which would otherwise be ignored.
         target => {
             let request =
                 FastPathRequest { target, is_stale, may_wait: true, idempotency_key, body };

@@ -138,13 +138,15 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         Acquire { request_id, metadata, ..Acquire::new(Claims::One(claim), owner, lifetime) };
     let options = AcquireOptions { max_hold, except, ..AcquireOptions::default() };
     let extras = AcquireExtras { options, holder, ..AcquireExtras::default() };
-    // `finish` adds a request id if a named holder has sent none. `None` means no scheduled job.
-    let command = Command::from(command::finish(app, freeze.with_extras(extras), None)?);
+    // `finish` adds a request id if a named holder has sent none.
+    let job_schedule = None;
+    let command = Command::from(command::finish(app, freeze.with_extras(extras), job_schedule)?);
 
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();
     let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
+    // A freeze blocks only new grants, so tell the client which work is still running.
     frozen.running = held_locks(app, &covers, grant.lease_id).await;
     Ok(json_response(&WithHolder::new(frozen, &grant)))
 }
@@ -220,7 +222,7 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     let caller = request.app.caller();
 
     // Reject a caller that may see nothing in this scope. An empty list would wrongly suggest that
-    // nothing is frozen.
+    // nothing is frozen. `PROBE` accepts the permission to inspect or to acquire.
     let scope = match &lock {
         Some(lock) => Scope::Name(lock.as_str()),
         None => Scope::Prefix(&prefix),

@@ -103,6 +103,7 @@ struct Hold {
 }
 
 /// `GET /v1/hold/{name}` acquires a lock, and renews it for as long as the response stream is open.
+/// After a disconnect, the lease expires within `grace_ms` unless the client reconnects.
 pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     if sse::is_reconnect_after_final(request.headers()) {
         // A browser reconnects even after the final event, and would acquire the lock again. A 204
@@ -220,6 +221,7 @@ impl HoldState {
                     Err(error) => (HoldEvent::Rejected(error), Self::Finished),
                 },
             }),
+            // A renewal without a response is `Ok(false)`. The lock may still be held.
             Self::Held(mut hold) => Some(match hold.renew().await {
                 Ok(is_renewed) => {
                     // The holder is told of new waiters only together with an acknowledged renewal.
@@ -255,6 +257,7 @@ impl HoldEvent {
             }
             Self::Renewal { new_waiters: Some(wanted), .. } => sse::event("wanted", None, &wanted),
             Self::Lost(lost) => sse::event("lost", Some(sse::FINAL_EVENT_ID), &lost),
+            // Not final: the lease may still be held, and a reconnect to any node resumes it.
             Self::End(reason) => sse::event("end", None, &End { why: reason.to_owned() }),
         }
     }
@@ -264,7 +267,7 @@ impl HoldEvent {
         match self {
             Self::Queued(event) => line(&["queued", &event.place.position.to_string()]),
             Self::Ping => line(&["ping"]),
-            Self::Granted(grant, _) => {
+            Self::Granted(grant, _now) => {
                 format!("granted\ntoken {}\nlease {}\n", grant.token.0, grant.lease_id).into()
             }
             Self::Rejected(error) => {
@@ -275,6 +278,7 @@ impl HoldEvent {
             // another client can acquire the lock.
             Self::Renewal { is_renewed: false, .. } => Bytes::new(),
             Self::Renewal { new_waiters: None, .. } => line(&["renewed"]),
+            // The waiters have changed, so tell the holder how many clients want its lock.
             Self::Renewal { new_waiters: Some(wanted), .. } => {
                 format!("renewed\nwanted {}\n", wanted.waiting).into()
             }

@@ -75,19 +75,20 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
     // Abandoned leases are those that wait without their connection, or are still unclaimed.
-    // Releasing only them needs a request id, which an older cluster cannot store.
+    // Only the log encoding with a request id has a field for that flag. The node generates an id
+    // if the client has sent none, so `None` means that the cluster is too old to store it.
     let request_id = request_id(&request, params.request_id.as_deref())?;
     if params.abandoned && request_id.is_none() {
         return Err(ServiceError::NotUpgraded.into());
     }
 
     let release = ReleaseHolder { holder, lock, only_abandoned: params.abandoned, request_id };
-    let (ended, running) = request.app.propose(typed::release_holder(release)).await?.body;
+    let (ended, running_commands) = request.app.propose(typed::release_holder(release)).await?.body;
 
     let mut released = wire::HolderReleased::default();
     released.holder = params.holder;
     released.released = ended.iter().map(released_lock).collect();
-    released.running = running;
+    released.running = running_commands;
     Ok(json_response(&released))
 }
 

@@ -60,14 +60,14 @@ pub(crate) async fn change(mut request: ApiRequest) -> Result<Response, ApiError
 
     let mut response = wire::IdentitiesChanged::default();
     let mut edits = Vec::new();
-    let mut workloads = Vec::new();
+    let mut jwt_conditions_by_name = Vec::new();
     let mut omitted_warnings = 0;
     for identity in &params.identities {
         let in_context = |text: String| format!("identity `{}`: {text}", identity.name);
         let (edit, warnings) =
             parse_edit(identity).map_err(|error| ApiError::bad_request(in_context(error)))?;
         if let Some((conditions, _)) = edit.jwt.definition() {
-            workloads.push((edit.name.clone(), conditions.clone()));
+            jwt_conditions_by_name.push((edit.name.clone(), conditions.clone()));
         }
         edits.push(edit);
 
@@ -95,9 +95,9 @@ pub(crate) async fn change(mut request: ApiRequest) -> Result<Response, ApiError
     }
     response.changes = changes.into_iter().map(wire_change).collect();
 
-    // Warn of JWT conditions that any user of a public issuer can meet. This comes last, because an
-    // issuer that is only just added reaches this node with the change, at the latest.
-    for (name, conditions) in &workloads {
+    // Warn of JWT conditions that any user of a public issuer can meet. This comes last, because it
+    // reads this node's copy of the issuers, which may lack a new one before the change.
+    for (name, conditions) in &jwt_conditions_by_name {
         response.warnings.extend(request.app.service.warn_if_open(name, conditions));
     }
     Ok(json_response(&response))
@@ -135,6 +135,7 @@ fn parse_edit(identity: &wire::IdentitySettings) -> Result<(IdentityEdit, Vec<St
         warnings.extend(permission_warnings);
     }
 
+    // The extension prolongs the validity of JWTs, and can be set only along with their conditions.
     let has_jwt = matches!(identity.jwt, Some(Some(_)));
     let extension_ms = parse_extension(identity.jwt_extension_ms, has_jwt)?;
 

@@ -47,7 +47,8 @@ pub(crate) struct ForceReleaseResponse {
 }
 
 /// Acquires one lock. Responds with the lease, or with 202 and the queue position if the request
-/// was queued in the background.
+/// was queued in the background. `may_wait` is false if a wait would block the responses to later
+/// requests on the connection.
 pub(crate) async fn acquire(
     app: &App,
     lock: LockName,
@@ -144,7 +145,7 @@ pub(crate) async fn inspect(
     lock.staleness_ms = staleness;
 
     // The view has no freezes or build numbers, so they come from this node's state, even for a
-    // linearizable read. A request with a higher build number replaces waiters with lower ones.
+    // linearizable read.
     let (freezes, granted_build) = app.service.coordination_of(app.caller(), &view.name);
     let freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
     let mut inspected = wire::InspectedLock::new(lock, freezes, granted_build);
@@ -219,10 +220,13 @@ async fn next_page(
 
         let cursor = next.map(|name| hex(name.as_str().as_bytes()));
         let locks = page.locks.iter().map(|view| translate::lock(view, now)).collect();
+        // The caller fills these in.
+        let visible_prefixes = Vec::new();
         let mut listed =
-            wire::ListedLocks::new(wire::Locks { locks, cursor, staleness_ms }, Vec::new());
+            wire::ListedLocks::new(wire::Locks { locks, cursor, staleness_ms }, visible_prefixes);
 
-        // A view does not distinguish a minimum hold time from a lock-delay.
+        // The page does not say whether a lock is closed by a minimum hold time or by a lock-delay,
+        // so the lock-delays are looked up separately.
         let delays_ms = app.service.lock_delays_ms(&page.locks, now).await;
         for (view, delay_ms) in page.locks.iter().zip(delays_ms) {
             if let Some(delay_ms) = delay_ms {

@@ -33,7 +33,7 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 
     let state = parameters.text("state").map(parse_state).transpose()?;
     let order = parameters.text("sort").map(parse_order).transpose()?.unwrap_or_default();
-    // This filter and this order use the last runs, so they imply `runs`.
+    // `runs` adds each lock's last run from the history. This filter and this order need it.
     let needs_runs = state == Some(StateFilter::Failed) || order.column == SortColumn::LastRun;
     let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
     let params = OverviewParams {
@@ -50,7 +50,8 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
     let caller = request.app.caller();
     let (RpcResponse { now, body: overview }, age) =
         service.overview(caller, prefix, params).await?;
-    // A caller that may inspect only part of the prefix is told which part it gets.
+    // A caller that may inspect only part of the prefix is told which part it gets. The list is
+    // empty for any other caller.
     let visible_prefixes = service.visible_prefixes(caller, prefix)?.unwrap_or_default();
 
     // Serializing a full page takes milliseconds, so it runs on the work pool.
@@ -60,8 +61,10 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         body.staleness_ms = Some(translate::staleness(age));
         json_response(&body)
     };
-    // The overview is already computed, so a quota must not reject this last step.
-    Ok(service.work.start_over_quota(caller, None).run_short(respond).await?)
+    // The overview is already computed, so a quota must not reject this last step. Without a
+    // connection id, anonymous callers share one queue of the pool.
+    let connection = None;
+    Ok(service.work.start_over_quota(caller, connection).run_short(respond).await?)
 }
 
 fn translate_overview(overview: Overview, now: LeaseTime) -> wire::Overview {

@@ -10,7 +10,8 @@ use crate::http::app::App;
 use crate::http::wire::contention;
 use crate::http::wire::error::ApiError;
 
-/// Makes an acquire the start of a scheduled job, which runs only once per tick of its period.
+/// Makes an acquire the start of a scheduled job, which several machines start and only one runs in
+/// each period (a tick).
 ///
 /// Only exclusive locks record ticks, and only from feature level 7 on. Any other request gets a
 /// minimum hold of nine tenths of the period instead. That keeps out other starts of the same tick,
@@ -82,20 +83,22 @@ impl ScheduledJob {
         is_in_min_hold: bool,
         now: LeaseTime,
     ) -> ApiError {
-        // A tick has no end reason while its run lasts.
+        // A tick is a period of the job's schedule. Its run has no end reason while it lasts.
         if let Some(run) = app.service.last_tick(&self.name)
             && run.end_reason.is_none()
         {
             return error.with_tick(&run);
         }
 
-        // Other jobs may share the remaining locks, and nothing runs under a kept lock.
+        // Only the request's first lock names the job, and other jobs may use its further locks.
+        // Nothing runs under a lock that is kept after a failure.
         if contention.name != self.name || contention.holders.iter().any(contention::is_kept) {
             return error;
         }
 
-        // Clients of earlier releases record no tick, and use a minimum hold time instead.
-        // That time either closes the lock after the run, or belongs to a run that still holds it.
+        // Clients of earlier releases record no tick, and use a minimum hold time instead, the
+        // cooldown. That time either closes the lock after the run, or belongs to a run that still
+        // holds it.
         let is_run = match contention.closed_until {
             Some(until) => is_in_min_hold && self.is_in_cooldown(app, until.ms_since(now)).await,
             None => {

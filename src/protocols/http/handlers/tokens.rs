@@ -142,11 +142,13 @@ pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError
         sessions: params.sessions,
         ..Quotas::default()
     };
+    // Any value is valid for the other quotas that are set here.
     check_quota(Resource::Requests, quotas.requests_per_second).map_err(ApiError::bad_request)?;
 
     let params = NewCredential { name: params.name, kind, rights, ttl_ms: params.ttl_ms, quotas };
-    let is_first = false;
-    create_credential(&request.app, params, is_first, warnings).await
+    // Only `init` creates the cluster's first administrator.
+    let is_first_admin = false;
+    create_credential(&request.app, params, is_first_admin, warnings).await
 }
 
 /// Parses the permissions of a new credential or of an identity. Also returns warnings.
@@ -224,7 +226,8 @@ pub(crate) async fn init(mut request: ApiRequest) -> Result<Response, ApiError> 
         quotas: Quotas::default(),
     };
     let is_first = true;
-    create_credential(&request.app, params, is_first, Vec::new()).await
+    let warnings = Vec::new();
+    create_credential(&request.app, params, is_first, warnings).await
 }
 
 /// Whether the client process runs as a user that can read the node's files anyway. This also
@@ -272,6 +275,7 @@ async fn create_credential(
                 resource.label()
             ));
         }
+        // Only the permissions are needed, so the expiry is omitted (`None`).
         rights = info(&created, None).rights;
     }
 

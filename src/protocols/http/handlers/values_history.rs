@@ -116,6 +116,7 @@ pub(crate) async fn find_grants(request: ApiRequest) -> Result<Response, ApiErro
 
 /// Lists the recent grants and freezes of a lock or prefix. This is always a stale read.
 async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError> {
+    // The request has `lock` or `prefix`, so a `token` is always one parameter too many.
     let scope = match (parameters.text("lock"), parameters.text("token")) {
         (None, None) => HistoryScope::Prefix(parameters.prefix()?.to_owned()),
         (Some(lock), None) if parameters.text("prefix").is_none() => {
@@ -132,7 +133,9 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
             "this list is always a stale read; for a linearizable read, use `/v1/history/NAME`",
         ));
     }
-    let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
+    // `after` is the cursor `next` of an earlier response, and 0 selects the whole history.
+    let cursor_max = u64::MAX;
+    let after = parameters.number("after", cursor_max)?.unwrap_or(0);
 
     // A caller that may inspect only part of a prefix is told which part it gets.
     let visible_prefixes = match &scope {
@@ -143,8 +146,8 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
     };
     let (page, age) = app.service.recent_grants(app.caller(), scope, after).await?;
 
-    // The history stores freezes, and the locks that they exempt (exceptions), as grants of special
-    // lock names.
+    // The history stores freezes, and the locks that they exempt (exceptions), as grants of
+    // reserved lock names. `frozen` is `None` for any other name.
     let mut body = wire::RecentGrants::default();
     let mut exceptions = Vec::new();
     for grant in &page.grants {

@@ -85,6 +85,7 @@ impl<'a> TimedEvent<'a> {
         let mut result = None;
         if let Some(metadata) = metadata {
             holder = metadata.get(HOLDER_KEY).map(str::to_owned);
+            // This key marks a request that waits, or has waited, without a connection.
             background = metadata.get(BACKGROUND_KEY).is_some();
 
             // The persistent lease of a named holder stores the result of a failed command, but its

@@ -124,6 +124,7 @@ fn describe_obstacles(
     if contention.holder_count > 0 || !is_delayed {
         parts.push(describe_holders(contention, now, context.is_reserved));
     }
+    // A job that has failed may keep its lock, until somebody releases it.
     if contention.holders.iter().any(is_kept) {
         parts.push(describe_kept(&contention.name));
     }

@@ -214,6 +214,7 @@ impl From<ServiceError> for ApiError {
     /// request may still take effect, and `and_close` closes the connection after the response.
     fn from(error: ServiceError) -> Self {
         let detail = error.to_string();
+        // Only for a JWT: whether the client should get a new one, or wait for the issuer's key.
         let recovery = Recovery::of(&error);
         match error {
             // `Unverified` means that no leader was reachable to look up an unknown credential.

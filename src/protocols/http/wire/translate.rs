@@ -142,7 +142,7 @@ pub(crate) fn lock(view: &LockView, now: LeaseTime) -> wire::Lock {
         waiter.waiting_ms = waiter.waiting_ms.saturating_add(now.ms_since(view.now));
     }
 
-    // A value is current while the grant that wrote it still holds the lock.
+    // A value is current while the grant that wrote it is among the listed holders.
     let value = view.value.as_deref().map(|info| {
         let is_current = view.holders.iter().any(|holder| holder.token == info.token);
         value(view.name.as_str(), info, is_current)

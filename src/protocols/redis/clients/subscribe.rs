@@ -137,8 +137,8 @@ impl Subscription {
         // A connection authenticates only once, and may have gained permissions since.
         let caller = &service.with_latest_permissions(caller);
 
-        // A permission to inspect or acquire any Redis key is enough. A subscription also counts
-        // towards the caller's limit of open streams.
+        // A permission to inspect or acquire (`PROBE`) any Redis key is enough. A subscription also
+        // counts towards the caller's limit of open streams.
         service.permit_partial(
             caller,
             route_actions::PROBE,
@@ -147,8 +147,8 @@ impl Subscription {
         )?;
         let stream_permit = service.stream_permit(caller)?;
 
-        // The caller sees the keys that it may inspect or acquire, which is the same rule as for
-        // freezes. There is no list of prefixes if it may see all keys.
+        // The caller sees the keys that it may inspect or acquire. Freezes have the same rule, so
+        // their function is reused. It returns `None` if the caller may see all keys.
         let visible =
             service.visible_freeze_prefixes(caller, KEYS).unwrap_or_else(|| vec![KEYS.to_owned()]);
         // The cursor selects no events until a topic is added.
@@ -214,7 +214,8 @@ impl Subscription {
         out: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
         loop {
-            // A subscriber that lags always finds events, and never reaches the wait below.
+            // `end` completes when this node may miss messages. It is checked first, because a
+            // subscriber that lags always finds events, and never reaches the wait below.
             let end = self.end.get_mut().unwrap_or_else(PoisonError::into_inner);
             if let Some(reason) = end.as_mut().now_or_never() {
                 return Err(reason);
@@ -334,7 +335,8 @@ fn subscribe(
     if arguments.is_empty() {
         return Err(wrong_arity(command.as_bytes()));
     }
-    // The limits are checked first, so that a rejected command adds no topic.
+    // The limits are checked first, so that a rejected command adds no topic. Every argument counts
+    // here, even a topic that the client already has.
     if topic_count(subscription.as_ref()) + arguments.len() > TOPICS_MAX {
         return Err(Reply::Error(format!(
             "ERR a client can subscribe to at most {TOPICS_MAX} channels and patterns"

@@ -108,9 +108,8 @@ impl PendingWrite {
     }
 
     /// Takes the results of this write's transactions from `results`, and builds its reply. Returns
-    /// `None` if the write replaces a script and its comparison has failed.
-    ///
-    /// The script then has to run in Lua, to produce its own reply.
+    /// `None` if the write stands in for a known release or renewal script, and its precondition
+    /// has failed. The script then has to run in Lua, to produce its own reply.
     fn take_reply(
         &self,
         results: &mut impl Iterator<Item = Result<Outcome, ServiceError>>,
@@ -135,6 +134,7 @@ impl PendingWrite {
                 None => reply,
             });
         }
+        // Every write has at least one transaction, so `Nil` is only for a missing result.
         Some(merged.unwrap_or(Reply::Nil))
     }
 }
@@ -165,7 +165,8 @@ impl Session {
         out: &mut Vec<u8>,
     ) {
         self.started = self.shared.clock.time();
-        // The client awaits these replies together, so one timeout fails the later calls early.
+        // The client awaits these replies together. Once one call has timed out, the later ones
+        // fail immediately, instead of each taking another timeout.
         self.request.begin_series();
 
         let mut batch = Batch::default();
@@ -177,14 +178,16 @@ impl Session {
             && (requests.len() == request_count || !may_block(requests.as_slice()))
             && let Some(request) = requests.next()
         {
-            // The client resends every command after a withheld reply, so none of them may run.
+            // A shutdown has withheld a reply. The client resends all later commands, so none may
+            // run.
             if self.is_interrupted() {
                 return;
             }
             // The first access to a key ends the client's handshake, which a shutdown waits for.
             self.has_started_work = self.has_started_work || is_work(&request);
 
-            // A release script is recognized only from its source, which another node may have loaded.
+            // `route` recognizes the common scripts that release or renew a lock by their source.
+            // An EVALSHA has only the digest, and the script may have been loaded at another node.
             if eval::has_unknown_digest(&self.shared.scripts, &request) && !self.must_authenticate()
             {
                 Box::pin(eval::load(self, &request)).await;
@@ -267,7 +270,7 @@ impl Session {
         }
 
         // A plan is a command translated into reads or writes of locks. It can store only a value
-        // that fits into one payload.
+        // that fits into one payload. Commands without a plan go to `execute_unplanned`.
         if large_values::value_index(request).is_some() {
             return Route::Unplanned;
         }
@@ -325,7 +328,8 @@ impl Session {
         }
 
         // The command decodes many values, and may need a thread of the work pool. Or the caller is
-        // over its quota, but the command may release a lock, as ZREM and GETDEL do.
+        // over its quota, but the command may release a lock, as ZREM and GETDEL do. `program::run`
+        // handles both cases, so the command runs as a transaction of its own.
         let names = plan.names();
         let run = move |attempt: &mut Attempt<'_>| attempt.run_plan(&plan);
         match Box::pin(program::run(self, ProgramKind::Transaction, names, quota, run)).await {
@@ -333,7 +337,8 @@ impl Session {
         }
     }
 
-    /// Executes a command that has no plan. Only the subscription commands have multiple replies.
+    /// Executes a command that has no `Plan`, the parsed form of a read or write of keys. Only the
+    /// subscription commands have multiple replies.
     async fn execute_unplanned(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
         if self.must_authenticate() && connection_commands::needs_credential(request) {
             return Err(error::unauthenticated());

@@ -50,7 +50,7 @@ async fn pubsub(session: &Session, name: &[u8], arguments: &[Bytes]) -> CommandR
         format_args!("PUBSUB"),
     )?;
 
-    // Only NUMSUB covers all nodes.
+    // Only NUMSUB covers all nodes, because some lock libraries rely on its counts.
     let channels = match arguments {
         [subcommand, channels @ ..] if is(subcommand, "NUMSUB") => channels,
         _ => return Ok(local_pubsub(&session.shared.subscribers, name, arguments)),

@@ -29,7 +29,7 @@ pub(crate) fn needs_credential(request: &[Bytes]) -> bool {
 /// Handles a connection or server command. Returns `None` for other commands.
 pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
-    // `echo` handles the commands that need no connection state, such as PING and ECHO.
+    // `echo` handles PING, ECHO and TIME, which need no connection state.
     if let Some(reply) = echo(request, session.shared.service.agreed_wall_ms()) {
         // A subscribed RESP2 client can send only PING, and expects the reply in the format of a
         // message.
@@ -157,6 +157,7 @@ async fn hello(session: &mut Session, arguments: &[Bytes]) -> CommandResult {
     loop {
         match options {
             [] => break,
+            // The token alone identifies the caller.
             [keyword, _user, token, rest @ ..] if is(keyword, "AUTH") => {
                 authenticate(session, token).await?;
                 options = rest;

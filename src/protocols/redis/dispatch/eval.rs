@@ -273,8 +273,8 @@ impl Eval {
         let Attempt { context, overlay, limits, searches } = attempt;
 
         // The keys for a KEYS pattern must be listed by the leader, after which the script runs
-        // again. The engine has no abort for that, so the script is aborted as if it needed a key,
-        // and the pattern is kept here.
+        // again. The engine has no abort for that, so `NeedsKeys` stands in, and is replaced with
+        // `NeedsSearch` for this pattern below.
         let mut unlisted_pattern = None;
         let mut redis_call = |request: Vec<Bytes>, budget: &Budget| match request.as_slice() {
             [name, pattern] if is(name, "KEYS") => {

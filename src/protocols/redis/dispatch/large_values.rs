@@ -98,18 +98,20 @@ async fn write(session: &Session, request: &[Bytes], value_index: usize) -> Comm
     let service = &session.shared.service;
     service.permit(&session.request.caller, Action::Acquire, Scope::Name(key.as_str()))?;
     let snapshot = service.read_keys(&session.request, [key.clone()].into()).await?;
-    // These are dry runs on throwaway overlays: the first tests the condition, and the second
-    // builds the reply for its failure.
+    // These are dry runs on throwaway overlays: the first tests the condition (the inner result),
+    // and the second builds the reply for its failure. The outer error of both means that a key was
+    // not read, and the commit then decides.
     let would_succeed = matches!(KeyOverlay::new(&snapshot).apply(&ops), Ok(Ok(_)));
     if !would_succeed && let Ok(reply) = reply_kind.run(&ops, &mut KeyOverlay::new(&snapshot)) {
         return Ok(reply);
     }
 
-    // The commit also deletes the chunks of the value that was just read. If the key changes
-    // meanwhile, they are unused anyway, and a sweep deletes those of the value in between. Deleted
-    // values take up space until that sweep, and may be all that is in the way.
+    // The commit also deletes the chunks of the value that was just read. If another client
+    // overwrites the key first, they are unused anyway, and a later sweep deletes the chunks of
+    // that client's value.
     let replaced = LargeValueRef::of(snapshot.views.get(key));
     let mut result = Upload::new(session, set, value, replaced.as_ref())?.run(session).await;
+    // Unused chunks take up space until a sweep, so sweep now, and retry if that deleted any.
     if is_out_of_space(&result) && delete_orphans(session).await? {
         result = Upload::new(session, set, value, replaced.as_ref())?.run(session).await;
     }

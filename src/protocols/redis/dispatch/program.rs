@@ -166,6 +166,7 @@ impl Program {
         // A rejection writes nothing, but can rest on a stale read like any other result.
         if let Err(Interruption::Aborted(Abort::Rejected(reply))) = result {
             let writes = WriteSet { unused, ..WriteSet::default() };
+            // Whether a TTL was read matters only for a result that has writes.
             return Ok(Completed { reply, writes, has_read_ttl: false });
         }
         let reply = result?;
@@ -215,7 +216,8 @@ impl OverQuota {
             return Err(error);
         }
 
-        // A key is live if this node sees it held. The number only scales the program's limits, so
+        // A key is live if this node sees it held. To bound the lookups, only as many keys are
+        // examined as fit into one transaction. The number only scales the program's limits, so
         // counting stops where they are full.
         let live_keys = names
             .iter()
@@ -273,9 +275,12 @@ pub(crate) async fn run(
     let execution = Execution {
         session,
         program: Arc::new(program),
-        // The quotas have been applied above, and must not reject upkeep here.
+        // The quotas have been applied above, and must not reject upkeep here. The CPU time is
+        // charged to the account of the caller or, if it has none, to this connection.
         work: service.work.start_over_quota(&session.request.caller, Some(session.id)),
         over_quota,
+        // These outlast an attempt: whether one has exceeded the short limits, the CPU time of
+        // those that had to restart for more data, and the results of KEYS.
         is_long: AtomicBool::new(false),
         restarts_cpu_time: Mutex::default(),
         searches: Mutex::default(),
@@ -286,7 +291,8 @@ pub(crate) async fn run(
     let Committed { value: reply, first_token } =
         committed.map_err(|rejection| error::rejected(&rejection))?;
 
-    // The commit cannot check that the results of KEYS were complete, so that is done afterwards.
+    // The commit cannot check that the results of KEYS were complete, so that is done afterwards. A
+    // key whose fencing token is at least `first_token` did not exist before the commit.
     let searches = execution.searches().clone();
     Box::pin(searches.verify(session, first_token)).await?;
     Ok(reply)
@@ -310,12 +316,13 @@ impl Execution<'_> {
         if is_probe {
             Arc::make_mut(&mut keys).age = ReadFreshness::Leader;
         }
-        // Results of KEYS from an earlier run are invalid if another script has written the guard.
+        // Earlier results of KEYS are invalid if another script has written the guard key (below).
         self.searches().discard_if_outdated(&keys);
 
         let Completed { reply, mut writes, has_read_ttl } = loop {
             match self.attempt(&keys).await? {
                 Ok(completed) => break completed,
+                // Without a name, the program needs the leader's state of the same keys.
                 Err(Interruption::Aborted(Abort::NeedsKeys(KeyNotLoaded(name)))) => {
                     return Ok(TxnDecision::Reads(name.into_iter().collect()));
                 }
@@ -326,7 +333,7 @@ impl Execution<'_> {
                 // A program that exceeds a limit writes nothing, so it is not upkeep.
                 Err(Interruption::Aborted(Abort::OverLimit(reply) | Abort::Rejected(reply))) => {
                     self.check_quota()?;
-                    // Its reply depends on no key, so none counts as accessed.
+                    // Its reply depends on no key, so all are `unused`, and get no precondition.
                     let is_accessed = false;
                     let unused = self.program.unused(&keys, |_| is_accessed);
                     let writes = WriteSet { unused, ..WriteSet::default() };

@@ -60,7 +60,8 @@ struct Page {
     next: Option<LockName>,
 }
 
-/// Reads the next page of locks under `prefix`, optionally only those of one Redis type.
+/// Reads the next page of locks under `prefix`, optionally only those of one Redis type. `examined`
+/// includes the locks that the filter removed, so that SCAN can bound its work.
 async fn page(
     session: &Session,
     prefix: &str,
@@ -70,7 +71,8 @@ async fn page(
     let prefix = prefix.to_owned();
     let after = after.map(|name| name.as_str().to_owned());
 
-    // Only the type filter needs the payloads.
+    // Only the type filter needs the payloads. A free lock is listed only if it still stores
+    // something, such as a value. It has no type, so the filter removes it.
     let Some(type_filter) = type_filter else {
         let page = read_page(session, typed::locks(prefix, after, PAGE_KEYS)).await?;
         let names: Vec<LockName> = page.locks.into_iter().map(|lock| lock.name).collect();
@@ -147,7 +149,7 @@ pub(crate) async fn matching<T: Send + 'static>(
     };
 
     // This is one page of a search. The CPU quota is checked once for the whole search, so the work
-    // is charged here, but never rejected.
+    // is charged here, but never rejected. An anonymous caller is charged by its connection id.
     let pool = &session.shared.service.work;
     pool.start_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
 }
@@ -188,7 +190,8 @@ async fn keys(session: &Session, pattern: &Bytes) -> CommandResult {
     let mut keys = Vec::new();
     let mut after = None;
     loop {
-        let page = page(session, &prefix, after.as_ref(), None).await?;
+        let type_filter = None;
+        let page = page(session, &prefix, after.as_ref(), type_filter).await?;
         keys.extend(matching_keys(session, page.names, pattern).await?);
         if keys.len() > KEYS_RESULTS_MAX {
             return Err(Reply::Error(format!(
@@ -315,7 +318,8 @@ pub(crate) async fn flush(session: &Session, prefix: &str) -> CommandResult {
 
     let mut after = None;
     loop {
-        let page = page(session, prefix, after.as_ref(), None).await?;
+        let type_filter = None;
+        let page = page(session, prefix, after.as_ref(), type_filter).await?;
         for names in page.names.chunks(FLUSH_BATCH_KEYS) {
             // A lock of another protocol fails its whole transaction, so each key gets its own.
             let deletes = names.iter().map(|name| Txn::new(delete([name.clone()]))).collect();

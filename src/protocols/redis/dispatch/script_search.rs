@@ -166,7 +166,8 @@ impl Searches {
         keys: &KeySnapshot,
         writes: &mut WriteSet,
     ) -> Option<LockName> {
-        // A script that stores no value can at worst miss a new key, and needs no guard.
+        // The guard keeps two scripts from each adding a key that the other has missed, as two
+        // holders of a semaphore would. A script that stores no value adds none.
         self.guarded_writes.clear();
         let has_called_keys = !self.by_pattern.is_empty();
         if !has_called_keys || !writes.by_name.values().any(stores_value) {
@@ -178,6 +179,7 @@ impl Searches {
         let guard = LockName::new(&format!("{GUARD_PREFIX}{}", context.database)).ok()?;
         if !keys.views.contains_key(&guard) {
             self.by_pattern.clear();
+            // The guard's token is recorded once the guard has been read.
             self.guard = Some((guard.clone(), None));
             return Some(guard);
         }
@@ -186,6 +188,7 @@ impl Searches {
         // value.
         let value = context.lease_ids.mint().to_string();
         let put = context.put(value.as_bytes(), ttl(GUARD_TTL_MS)).ok()?;
+        // The check after the commit must not take these keys for ones that KEYS has missed.
         self.guarded_writes.extend(writes.by_name.keys().cloned());
         writes.by_name.insert(guard, put);
         None
@@ -193,8 +196,9 @@ impl Searches {
 
     /// Fails if a guarded script has missed a key. `first_token` is the lowest token of its commit.
     ///
-    /// A script is guarded if it has called KEYS and stored a value. That protects it from other
-    /// such scripts but not from a plain SET, so its patterns are listed again after the commit.
+    /// A script is guarded if it has called KEYS and stored a value. Such scripts all write one
+    /// guard key, so concurrent ones conflict. A plain SET does not write that key, so the script's
+    /// patterns are listed again after the commit.
     pub(crate) async fn verify(
         &self,
         session: &Session,
@@ -219,7 +223,7 @@ impl Searches {
                 let is_known = old_listing.contains_key(name) || self.guarded_writes.contains(name);
                 let is_after_commit = match (token, &first_token) {
                     (Some(token), Some(first_token)) => token >= first_token,
-                    // Without both tokens, the order is unknown.
+                    // Without both tokens, the order is unknown, so the key may have been missed.
                     _ => false,
                 };
                 if !is_known && !is_after_commit {
@@ -255,8 +259,8 @@ fn is_match(name: &LockName, prefix: &str, pattern: &[u8], budget: &Budget) -> R
 async fn list(session: &Session, pattern: &Bytes) -> Result<Listing, ServiceError> {
     let service = &session.shared.service;
     let pattern_prefix = scan::narrow_prefix(session.info.database, pattern);
-    // The caller sees the keys that it may inspect or acquire, which is the same rule as for
-    // freezes.
+    // The caller sees the keys that it may inspect or acquire, as it does freezes. `None` means all
+    // keys under the prefix, and an empty list means none.
     let prefixes = match service.visible_freeze_prefixes(&session.request.caller, &pattern_prefix) {
         Some(permitted) if !permitted.is_empty() => permitted,
         // The caller may read either everything or nothing. In the second case, the leader's error

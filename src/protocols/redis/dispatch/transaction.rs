@@ -174,13 +174,14 @@ pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<C
 async fn exec(session: &mut Session) -> CommandResult {
     let Transaction { queue, watched, has_failed_watch } = std::mem::take(&mut session.transaction);
 
-    // Without its WATCH, the transaction could overwrite a change. The nil reply makes the client
-    // try again.
+    // A WATCH can fail, for example at a quota, and some clients ignore its reply. Without it, the
+    // transaction could overwrite a change. The nil reply makes the client try again.
     if has_failed_watch {
         return Ok(Reply::NilArray);
     }
 
-    // An exceeded quota is no error yet, because the transaction may only renew or release locks.
+    // A caller over its quota may still renew and release locks. `program::run` returns the quota's
+    // error if the transaction does anything else.
     let quota = rate_quota::count_program(session);
 
     // The watched keys are read with the others, so that the commit checks them too.
@@ -208,9 +209,10 @@ async fn exec(session: &mut Session) -> CommandResult {
 
 /// Runs the queued commands of a transaction once, within the limits of this attempt.
 fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
-    // The full limits are those of one script, but a transaction can contain many, so it gets
-    // `CPU_TIME_MAX`. An attempt with smaller limits is repeated or fails for its quota, so the
-    // client sees the error below only for `CPU_TIME_MAX`.
+    // `Limits::FULL` is meant for one script, but a transaction can contain many, so it gets
+    // `CPU_TIME_MAX`. The limits are smaller for a quick first attempt, which is then repeated, and
+    // for a caller that is over its quota, which gets the quota error. The client therefore sees
+    // the error below only for `CPU_TIME_MAX`.
     let limits = attempt.limits;
     let cpu_time_max = if limits == Limits::FULL { CPU_TIME_MAX } else { limits.cpu_time };
     let mut timer = CpuTimer::start(cpu_time_max);

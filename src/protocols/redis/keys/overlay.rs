@@ -220,7 +220,8 @@ impl<'a> KeyOverlay<'a> {
         // A put replaces the earlier mutation.
         if let Mutation::Put(put) = next {
             // If the overlay deleted the key, the state machine still sees the old grant. `Keep`
-            // must not inherit that grant's deadline.
+            // must not inherit that grant's deadline. Otherwise it keeps the TTL of the earlier
+            // mutation, if there is one.
             let ttl = if put.ttl == NewTtl::Keep && !was_held {
                 NewTtl::Never
             } else {
@@ -246,7 +247,8 @@ impl<'a> KeyOverlay<'a> {
             };
         }
 
-        // The key is deleted. If it existed only in the overlay, there is nothing to commit.
+        // The key is deleted, because the caller passes no mutation without an effect. If it
+        // existed only in the overlay, there is nothing to commit.
         match self.snapshot.views.get(name) {
             Some(KeyView::Free) => Mutation::Nothing,
             Some(_) | None => Mutation::Release,

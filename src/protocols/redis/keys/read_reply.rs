@@ -50,7 +50,8 @@ impl ReadOp {
                 Reply::bulk(range(&text_of(key)?.unwrap_or_default(), *first, *last))
             }
 
-            // A lock that is held through another protocol appears as a string.
+            // `Other` is a lock that is in use through another protocol, or is in its lock-delay.
+            // It appears as a string.
             Self::Type => Reply::Status(match key {
                 KeyState::Free => "none".into(),
                 KeyState::Held { payload, .. } => type_of(payload).into(),

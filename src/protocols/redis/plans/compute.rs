@@ -70,7 +70,8 @@ impl ExpireConditions {
 }
 
 impl Operation {
-    /// Runs the command on its keys, and leaves its writes in the overlay.
+    /// Runs the command on its keys, and leaves its writes in the overlay. A `template` is the put
+    /// that creates a key if it is absent.
     pub(crate) fn run(
         &self,
         names: &[LockName],
@@ -108,6 +109,7 @@ impl Operation {
                 };
                 match op {
                     Some(op) => write(op, old_value, overlay),
+                    // GETEX without options only reads.
                     None => Ok(old_value),
                 }
             }
@@ -134,6 +136,7 @@ impl Operation {
                     Some(NewTtl::Ms(ttl)) => i64::try_from(ttl.ms()).unwrap_or(i64::MAX),
                     Some(NewTtl::Keep | NewTtl::Never) | None => 0,
                 };
+                // `now` records the TTL read, as `Persist` does explicitly.
                 if !conditions.are_met(new_ttl_ms, &remaining_ttl(&key, overlay.now()?)) {
                     return Ok(Reply::Integer(0));
                 }
@@ -174,7 +177,8 @@ fn move_item(
         return pop.run_on(source, &[], Some(template), overlay);
     };
 
-    // One edit keeps the TTL of a list with a single item, and needs no room for a copy of the item.
+    // Within one list, a separate pop could delete the key and its TTL, and a separate push could
+    // exceed the size limit. A rotation does neither.
     if source == destination {
         if from_side == to_side {
             return Ok(Reply::Bulk(item));
@@ -193,7 +197,7 @@ fn move_item(
 }
 
 /// Stores the weighted intersection of all other keys under the first key, and replies with its
-/// size.
+/// size. `template` supplies all fields of the write except the payload.
 fn intersect(
     names: &[LockName],
     weights: &[f64],
@@ -201,7 +205,7 @@ fn intersect(
     template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    // The plan always names a destination, so this does not return.
+    // `names` is never empty, because the plan always has a destination.
     let Some((destination, sources)) = names.split_first() else { return Ok(Reply::Nil) };
 
     let mut intersection: Option<Scores> = None;

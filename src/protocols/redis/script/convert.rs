@@ -142,7 +142,8 @@ impl ReplyBuilder<'_> {
     /// Converts a script's result by the rules of Redis: a float is truncated, true is 1, and false
     /// is nil. Returns `None` if the reply is too large or too deeply nested.
     fn value(&mut self, value: &Value, depth_left: u8) -> mlua::Result<Option<Reply>> {
-        // A lookup in a table with colliding keys takes time that cannot be counted.
+        // The conversion reads the script's tables, which colliding keys can make slow. The budget
+        // cannot count that work in steps, so check the CPU time.
         self.budget.check_clock()?;
         // Even an empty value takes memory, and a script can return the same table many times.
         if !take(&mut self.bytes_left, VALUE_OVERHEAD_BYTES) {

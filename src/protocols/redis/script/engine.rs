@@ -104,7 +104,8 @@ impl Engine {
         // writable `globals`. `start` is the body of the coroutine that runs a script.
         let (environment, globals, start) = sandbox.call((Value::NULL, host))?;
 
-        // The hook yields instead of raising an error, which the script could catch.
+        // The hook yields instead of raising an error, which the script could catch. `execute` then
+        // finds the budget exhausted, and does not resume the script.
         let triggers = HookTriggers::new().every_nth_instruction(CHECK_EVERY.into());
         let hook_budget = Rc::clone(&budget);
         lua.set_global_hook(triggers, move |_, _| {
@@ -113,6 +114,7 @@ impl Engine {
             Ok(if is_within_limits { VmState::Continue } else { VmState::Yield })
         })?;
 
+        // `live_bytes` is measured after each full garbage collection.
         let compiled = BTreeMap::new();
         Ok(Self { lua, environment, globals, start, compiled, budget, live_bytes: 0 })
     }
@@ -123,8 +125,9 @@ impl Engine {
             return Ok(function.clone());
         }
 
-        // The prelude protects the environment of later runs. Loops are rewritten to count in
-        // integers, as they appear to do in Redis's Lua 5.1.
+        // The prelude makes `_ENV` constant, so that a script cannot replace the environment of its
+        // next run. Loops are rewritten to count in integers, as they appear to do in Redis's Lua
+        // 5.1.
         let chunk = self
             .lua
             .load([PRELUDE, &loops::with_integer_counters(without_shebang(source))].concat())
@@ -170,8 +173,9 @@ impl Engine {
         // it.
         self.collect_garbage()?;
 
-        // The script gets copies of these lists. If it could free its arguments, it would have more
-        // than twice the memory, and the worst rehash of a table is quadratic in that size.
+        // The script gets copies of these lists, and the originals keep the strings alive. By
+        // freeing its arguments, it could otherwise more than double the memory that it may use,
+        // and the worst rehash of a table takes time quadratic in that size.
         let keys = convert::strings(&self.lua, keys)?;
         let arguments = convert::strings(&self.lua, arguments)?;
         let memory_max = self.lua.used_memory() + limits.memory_bytes;
@@ -200,7 +204,8 @@ impl Engine {
         let budget = &*self.budget;
         let thread = self.lua.create_thread(self.start.clone())?;
 
-        // The first input is the script to start. Each later one is the result of its request.
+        // The coroutine runs `start` of `environment.lua`. Its first input is the script, and each
+        // later one is the result of the script's request.
         let mut input = returned(Value::Function(script));
         loop {
             let mut output: MultiValue =

@@ -141,7 +141,8 @@ impl<'a> Matcher<'a> {
                 start += state.run_length(&set.complement(), start)?;
             }
 
-            match state.match_items(items, start, 0)? {
+            let recursion_depth = 0;
+            match state.match_items(items, start, recursion_depth)? {
                 // Only a failed match restores the captures by itself.
                 Some(end) if Some(end) == skipped_end => state.captures.clear(),
                 Some(end) => return Ok(Some(start..end)),

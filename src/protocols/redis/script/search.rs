@@ -23,7 +23,8 @@ type SearchFn = fn(&Call<'_>) -> mlua::Result<MultiValue>;
 /// Returns a table with the replacements for Lua's string searches, which pay for their steps so
 /// that a script can be stopped.
 pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
-    // The second name is that of the function which the script has called, for error messages.
+    // The second name is that of the function which the script has called, for error messages. A
+    // `next_for_` function is one iteration of `gmatch`, or of `gsub` with a function.
     let functions: [(&str, &str, SearchFn); 5] = [
         ("find", "find", find),
         ("match", "match", first_match),
@@ -59,9 +60,10 @@ fn find(call: &Call<'_>) -> mlua::Result<MultiValue> {
     }
 
     // A pattern without special characters needs no matcher. Unlike Lua's plain search, this one
-    // takes linear time.
+    // takes linear time. The pattern is paid for here, and the searched text afterwards.
     call.budget.charge(pattern.len() * 2)?;
-    let is_plain = !matches!(call.arguments[3], Value::Nil | Value::Boolean(false));
+    let [_, _, _, plain_argument] = &call.arguments;
+    let is_plain = !matches!(plain_argument, Value::Nil | Value::Boolean(false));
     if is_plain || !pattern.iter().any(|byte| is_special(*byte)) {
         let distance = memchr::memmem::find(&text[from..], &pattern);
         let searched_bytes = distance.unwrap_or(text.len() - from);
@@ -219,8 +221,8 @@ impl Output<'_> {
         matcher: &Matcher<'_>,
         whole: &[u8],
     ) -> mlua::Result<()> {
-        // The instruction count misses work in Rust, so the script pays for the scan and each
-        // escape.
+        // The instruction count misses work in Rust, so the script pays for the scan and for each
+        // escape, which appends two pieces: the text before it, and its value.
         self.budget.charge(STEPS_PER_REPLACEMENT + template.len())?;
         while let Some(percent) = template.iter().position(|byte| *byte == b'%') {
             self.budget.charge(2 * STEPS_PER_REPLACEMENT)?;

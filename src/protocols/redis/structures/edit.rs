@@ -81,7 +81,8 @@ impl StructureOp {
             // the caller is a holder and then query the TTL, so this makes them wait instead of
             // fail.
             KeyState::Other(_) if template.is_none() => (self.empty(), None),
-            // Redis would accept this write, so the error must abort a script or transaction.
+            // Such a lock cannot be written. No script or transaction expects this error, so it
+            // becomes `Rejected`, which aborts them and discards their earlier writes.
             KeyState::Other(_) => {
                 return Ok(match self.type_error(arguments) {
                     Reply::Error(text) => Reply::Rejected(text),
