@@ -222,7 +222,8 @@ pub(super) fn description(command: &Command) -> (Vec<String>, Vec<String>) {
 }
 
 /// Lays out `--help` with wrapped paragraphs and a list of examples, and shortens `-h` to the first
-/// sentence of each option. The text after the options appears only in `--help`.
+/// sentence of each option. A command's own footer appears only in `--help`; `-h` ends with a
+/// pointer to the global options.
 fn with_pages(command: Command, width: usize) -> Command {
     let (mut paragraphs, examples) = description(&command);
     for paragraph in &mut paragraphs {

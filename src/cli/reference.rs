@@ -42,8 +42,9 @@ fn page() -> String {
     page.extend(root.get_arguments().filter(|option| option.is_global_set()).map(list_item));
     let codes = EXIT_CODES.trim_start_matches("Exit codes:\n");
     let _ = write!(page, "\n## Exit codes\n\n```text\n{codes}\n```\n");
+    let heading_level = 2;
     for command in groups.iter().flat_map(|(_, commands)| commands) {
-        add_command(&mut page, command, 2);
+        add_command(&mut page, command, heading_level);
     }
     page
 }

@@ -67,7 +67,8 @@ impl Client {
         let mut generation = self.nodes.credentials.generation();
         let mut attempt_log = AttemptLog::default();
 
-        // As for any request, the client's deadline limits the retries after rate rejections.
+        // As for any request, the client's deadline limits the retries after rate rejections. The
+        // configuration serves only that check, on which `is_write` has no effect.
         let rate_deadline = deadline_after(self.options.deadline);
         let is_write = true;
         let hedge_config = self.hedge_config(rate_deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);

@@ -16,7 +16,9 @@ use crate::cli::{CliError, note};
 /// The metadata key under which `--ci` stores the pipeline.
 pub(super) const PIPELINE_KEY: &str = "pipeline";
 
-/// With `--ci`, fills in the options that the user omitted from a request for the locks `names`.
+/// With `--ci`, fills in the options that the user omitted from a request for the locks `names`. A
+/// pipeline has two names: `in_request` for the server, and `in_metadata` for the CLI, which orders
+/// builds itself below feature level 8.
 pub(crate) fn complete(
     names: &[String],
     mode: Mode,

@@ -261,8 +261,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
                  --build"
             ));
         };
-        // A run without a pipeline is still a build. The field then has the reason why it is
-        // unordered.
+        // A run whose number cannot be compared with others, such as that of a tag, is still a
+        // build: `pipeline` then has the error. `reason` is the commit's title or id.
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
@@ -295,6 +295,7 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
             parts.push(format!("#{number}"));
         }
 
+        // Qualifiers are optional variables whose values also separate pipelines.
         parts.extend(self.assignments(system.qualifiers));
         let in_metadata = metadata_pipeline_name(&parts.join(" "));
 
@@ -325,7 +326,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
             self.ordered_trigger(variable, &ORDERED_WEBHOOK_EVENTS)?;
         }
 
-        // The jobs of different pull requests must not share a pipeline.
+        // The jobs of different pull requests must not share a pipeline, so a variable has to tell
+        // them apart, as `GITHUB_REF` does if it starts with `refs/pull/`.
         if let Some((pull_request_trigger, variable, prefix)) = system.pull_request_id
             && trigger == pull_request_trigger
             && !self.require(variable)?.starts_with(prefix)

@@ -131,7 +131,8 @@ impl ProbeError {
 
 /// Queries the cluster status from one node.
 pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster, ProbeError> {
-    // A lookup can take much longer than a node may. Later connections use the kept addresses.
+    // A DNS lookup can take much longer than `NODE_DEADLINE`, so it runs first. The connections
+    // below reuse its result.
     let time_limit = globals.timeout().max(NODE_DEADLINE);
     globals.resolve(address, time_limit).await.map_err(ProbeError::Unresolved)?;
 

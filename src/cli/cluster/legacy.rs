@@ -72,13 +72,15 @@ pub(crate) async fn downgrade_hand_over(
 
 /// Returns the request of `oarlock lock` for a cluster below feature level 7, where all persistent
 /// locks of a named holder share one TTL. This request has no TTL, so the function fails if the
-/// holder has another lock with one. If its pipeline died, that lock would never expire.
+/// holder has another lock with one. That lock would lose its TTL, and stay held forever if the job
+/// that acquired it died.
 pub(crate) async fn downgrade_reservation(
     holder: &HolderClient,
     request: &LockRequest,
 ) -> Result<LockRequest, CliError> {
-    // The TTL of a holder applies to its persistent locks, and to those for which it waits. A lease
-    // that is `inside` belongs to a running command, and has its own TTL.
+    // The TTL of a holder applies to its persistent locks, which outlive the command that acquired
+    // them, and to those for which it waits. A lease that is `inside` belongs to a running command,
+    // and has its own TTL.
     if let Some(state) = holder.inspect().await?
         && state.ttl_ms.is_some()
     {
@@ -122,7 +124,8 @@ pub(crate) async fn downgrade_persistent(
     let is_indefinite_retry = is_retry && held.iter().all(|lease| lease.remaining_ms.is_none());
 
     legacy.ttl_ms = match (request.ttl_ms, current_ttl(state.as_ref())) {
-        // The user wants no new lock, so the request only confirms the locks without a TTL.
+        // The user wants no new lock, so the request only confirms the locks without a TTL. It
+        // fails instead of queueing if the holder no longer has them.
         (TtlMs::Absent, Some(TtlMs::Forever)) if request.must_be_held || is_indefinite_retry => {
             legacy.must_be_held = true;
             legacy.is_background = false;

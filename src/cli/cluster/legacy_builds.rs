@@ -69,7 +69,8 @@ async fn number_to_send(
     lock: &str,
     build: &OrderedBuild,
 ) -> Result<Option<u64>, CliError> {
-    // A join leaves no grant in the history, so nobody could tell whose number it has stored.
+    // `--held` only joins the holder's existing grant and adds none to the history, so nobody could
+    // tell whose number it has stored.
     if request.must_be_held {
         note(&escape_line(&format!(
             "oarlock: queuing for {lock} without a build number: --held is ordered only at \

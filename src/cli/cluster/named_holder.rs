@@ -100,7 +100,8 @@ async fn describe_earlier_loss(
 ) -> Option<String> {
     // The warning is optional, and the caller may lack the permission to read the history.
     let lock = &lease.lock;
-    let history = client.history(lock, Some(lease.token), HISTORY_MAX).await.ok()?;
+    let before_token = Some(lease.token);
+    let history = client.history(lock, before_token, HISTORY_MAX).await.ok()?;
 
     // The history is ordered newest first, so the index is also the number of grants since. A
     // holder without an earlier grant has lost nothing.
@@ -114,7 +115,7 @@ async fn describe_earlier_loss(
     // latest in this holder's own history. Older nodes cannot filter by holder, and the name then
     // has to suffice.
     let holder = client.holder(holder_name);
-    if let Ok(own_history) = holder.history(lock, Some(lease.token), HISTORY_MAX).await
+    if let Ok(own_history) = holder.history(lock, before_token, HISTORY_MAX).await
         && own_history.grants.first().is_none_or(|grant| grant.token != previous_grant.token)
     {
         return None;

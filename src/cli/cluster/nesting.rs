@@ -105,7 +105,8 @@ pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<En
         return None;
     }
 
-    // The variable can be outdated, so the cluster has to confirm each conflicting grant.
+    // The grants come from an environment variable that can be outdated, so the cluster has to
+    // confirm each conflicting one.
     let inherited = enclosing_grants();
     let mut grants: Vec<EnclosingGrant> = Vec::new();
     for grant in &inherited {
@@ -124,8 +125,9 @@ pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<En
         }
     }
 
-    // The room is checked again, against the confirmed grants only. A pool request (`--any`) can do
-    // without some of its locks; any other request has no spare locks.
+    // The loop has also counted outdated grants, so check room again with only the confirmed
+    // grants. A pool request (`--any`) can do without some of its locks; any other request has no
+    // spare locks.
     let blocked_locks: Vec<&String> =
         request.names.iter().filter(|lock| !has_room(request, lock, &grants)).collect();
     if blocked_locks.len() as u64 <= request.spare_locks() {
@@ -191,13 +193,15 @@ pub(crate) async fn needs_inherited_name(client: &Client, request: &LockRequest)
     let grants = enclosing_grants();
     let join_only = LockRequest { must_be_held: true, ..request.clone() };
     let holder = client.holder(holder_name.as_str());
+    // This command has acquired nothing yet.
+    let own_leases = &[];
     for lock in &request.names {
         // The grants come from an environment variable, which can be outdated. The cluster has to
         // confirm that the name alone cannot join (`not-held`), and that the enclosing lease
         // exists.
         if grants.iter().any(|grant| grant.lock == *lock && grant.held_as == *holder_name)
             && has_obstacle(client, &join_only, lock, "not-held").await
-            && OtherLeases::read(&holder, &[]).await.is_ok_and(|leases| leases.enclose(lock))
+            && OtherLeases::read(&holder, own_leases).await.is_ok_and(|leases| leases.enclose(lock))
         {
             return true;
         }
@@ -268,7 +272,8 @@ impl EnclosingGrant {
         for _ in &processes {
             let Some(parent) = find(child.parent) else { return false };
             let child_count = processes.iter().filter(|other| other.parent == parent.id()).count();
-            // `oarlock run` and its watchdog wait for their child in an event loop.
+            // A watchdog and its parent, `oarlock run`, wait for their child in an event loop,
+            // which `is_waiting_for_child` does not detect.
             let is_waiting = watchdogs.contains(&parent.id())
                 || watchdogs.contains(&child.id())
                 || platform().is_waiting_for_child(parent.pid);

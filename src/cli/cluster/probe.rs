@@ -64,7 +64,8 @@ pub(crate) async fn is_ready(address: &str, over_tls: bool, time_limit: Duration
 }
 
 /// Sends an unauthenticated `GET`, and returns the response with the start of its body. It uses no
-/// proxy, and accepts any certificate. The caller limits the time.
+/// proxy, and accepts any certificate, because it sends no secret and only probes the node. The
+/// caller limits the time.
 pub(crate) async fn get(
     address: &str,
     path: &str,
@@ -79,7 +80,8 @@ pub(crate) async fn get(
     // This uses the addresses that the client has resolved, so a slow name server costs no time.
     let stream = dial(address).await.map_err(|error| NoResponse::new(&error))?;
     let response = if over_tls {
-        let secured = handshake(stream, address, None).await;
+        let trusted_authority = None;
+        let secured = handshake(stream, address, trusted_authority).await;
         send(secured.map_err(|error| NoResponse::new(&error))?, request).await
     } else {
         send(stream, request).await

@@ -252,7 +252,7 @@ pub(crate) async fn acquire(
                 confirm_rejection(client, final_retry, &positions, failure).await
             }
             Err(failure) => WaitEnd::Failed(failure),
-            Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
+            Ok((leases, local_deadline)) => WaitEnd::Granted(leases, local_deadline),
         }
     });
     let signal = tokio::select! {
@@ -268,13 +268,15 @@ pub(crate) async fn acquire(
     };
 
     // The wait was interrupted. A queued request stays connected until it is cancelled, because a
-    // grant to a disconnected waiter accepts no failure report. Any other must not be sent again.
+    // grant to a disconnected waiter accepts no failure report. If it is not known to be queued, it
+    // is dropped, so that it is not retried.
     if positions.borrow().is_empty() {
         drop(sending);
     }
     clear_progress(&positions, request);
     let message = match timeout(CANCEL_TIMEOUT, cancel(client, final_retry, &positions)).await {
         Ok(true) => "interrupted; the request was canceled".to_owned(),
+        // A scheduled run (`--once-per`) is not cancelled, because a release would record a run.
         Ok(false) if request.tick.is_some() => {
             "interrupted; if this start took the scheduled run, the run fails when its lock \
              expires; to rerun it then, omit --once-per"
@@ -321,8 +323,8 @@ fn is_unavailable(failure: &AcquireError) -> bool {
 /// A slow request is hedged across nodes. One copy can be rejected because the lock is held, and
 /// another copy can be granted a moment later, after the holder has released it. The retry has the
 /// full timeout of the client, because a rate limit can delay it. If it is rejected too, the
-/// original `rejection` is returned, because the retry may have a wait that the user did not ask
-/// for.
+/// original `rejection` is returned, because `request` may have been given a wait of 1 ms so that
+/// the cluster records its id, and the user did not ask to wait.
 async fn confirm_rejection(
     client: &Client,
     request: &LockRequest,
@@ -349,8 +351,8 @@ async fn confirm_rejection(
 /// Returns true if the cluster confirmed all of it. The request of a scheduled run (a tick) is not
 /// cancelled once it may have reached a node.
 async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositions) -> bool {
-    // If the nodes have rejected every copy, as for the request rate, a retry would execute the
-    // request. A release would not return its tick or undo its take-over.
+    // If every attempt was rejected, for example by the rate limit, there is nothing to cancel. The
+    // retry below would execute the request, and a release cannot undo a tick or a take-over.
     if !client.has_unresolved_copy() {
         return true;
     }
@@ -369,9 +371,10 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
     };
 
     // Releasing a waiter's lease id removes it from the queue, and each position contains that id.
-    // The retry also reports the positions that are not known yet. A request that may only join the
-    // grants of its holder waits for just those locks of its pool.
-    // Such a request is narrowed: only its first position is certain to come.
+    // The retry also reports the positions that are not known yet.
+    //
+    // An `--any` request (a pool) that may only join the grants of its holder is narrowed to the
+    // locks that the holder has. Only its first position is then certain to come.
     let is_narrowed = request.must_be_held && request.pool().is_some();
     let expected_count = if is_narrowed { 1 } else { request.names.len() };
     let mut known_positions = positions.subscribe();
@@ -540,7 +543,8 @@ fn status_line(
     };
 
     let obstacles = match (freezes, holders) {
-        // Earlier releases report freezes only in this text.
+        // Earlier releases (`None`) report freezes only in this text. It also explains a wait
+        // without a freeze or a holder, such as for a lock-delay.
         (None, _) | (Some([]), None) => place.why.text.clone(),
         (Some([]), Some(holders)) => holders,
         (Some(freezes), None) => describe_freezes(freezes, age),

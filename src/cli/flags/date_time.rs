@@ -198,7 +198,8 @@ fn parse_zone(text: &str) -> Result<TimeZone, String> {
 /// Validates a weekly schedule, and returns it in the form of the API together with the name of
 /// its time zone. A zone at the end of the text takes precedence over `default_zone`.
 pub(crate) fn weekly(input: &str, default_zone: Option<&str>) -> Result<(String, String), String> {
-    // The zone is an annotation, or the last word. An offset or an abbreviation does not count.
+    // The zone is a suffix such as `[Europe/Berlin]`, or the last word. An offset or an
+    // abbreviation does not count.
     // `parse_zone` rules out an abbreviation, and `named_zone` an offset.
     let (mut schedule, mut written_zone) = split_annotation(input.trim());
     if let Some((before, last_word)) = schedule.rsplit_once(' ')
@@ -218,7 +219,8 @@ pub(crate) fn weekly(input: &str, default_zone: Option<&str>) -> Result<(String,
         return Ok((as_written.to_owned(), zone.to_owned()));
     };
 
-    // If the rewritten text is invalid too, the error is about the text that the user knows.
+    // Accept looser forms such as `mon - fri` by rewriting them. If the rewritten text is invalid
+    // too, the error is about the text that the user knows.
     let normalized = normalize_weekly(schedule);
     if Recurrence::parse(&normalized, zone).is_err() {
         return Err(error);
@@ -226,8 +228,9 @@ pub(crate) fn weekly(input: &str, default_zone: Option<&str>) -> Result<(String,
     Ok((normalized, zone.to_owned()))
 }
 
-/// Rewrites `sat, sun`, `mon - fri` and `18:00-07:00`. Missing days mean every day, and missing
-/// times mean the whole day.
+/// Rewrites a loose weekly schedule in the strict syntax: `sat, sun` becomes `sat,sun`, `mon - fri`
+/// becomes `mon-fri`, and `18:00-07:00` becomes `18:00 to 07:00`. Missing days mean every day, and
+/// missing times mean the whole day.
 fn normalize_weekly(text: &str) -> String {
     // En dashes and em dashes count as hyphens.
     let text = text.replace(['\u{2013}', '\u{2014}'], "-");

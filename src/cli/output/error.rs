@@ -256,8 +256,9 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, or run `oarlock status`"))
             }
+            // The lock was already lost when its grant arrived, so there is no result to check.
             ClientError::Unknown(_) if error.is_late_grant() => Self::unknown(error.to_string()),
-            // A second request that has only a name could hit the next holder.
+            // A retry that identifies the lock only by its name could affect the next holder.
             ClientError::Unknown(_) => Self::unknown(format!(
                 "{error}; check the result with `oarlock inspect` before you retry, and identify \
                  the grant with --token or --lease if the command has such a flag"

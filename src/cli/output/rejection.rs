@@ -262,8 +262,9 @@ pub(crate) fn release_advice(lock: &str, holders: &[Holder]) -> Option<String> {
     let holder = keeper(holders)?;
     let lock = quoted(lock);
 
-    // Below feature level 8, no result is reported, and the lock goes to a new named holder. If it
-    // has none, a release needs the lease id, which only the failed job has printed.
+    // From feature level 8 on, the kept lease has the job's result in its metadata. Below that, the
+    // job hands the lock over to a new named holder, or to a plain lease if that fails. The release
+    // of a plain lease needs its id, which only the failed job has printed.
     let release = match holder.metadata.get(HOLDER_KEY) {
         Some(name) => {
             format!("`oarlock release {lock} --as {}` with the identity of that job", quoted(name))

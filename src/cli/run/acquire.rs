@@ -91,8 +91,8 @@ impl RunArgs {
         }
 
         let mut request = self.request(&caller);
-        // Only a request with an inherited name can join the lock of an enclosing run after the
-        // holder itself has lost that lock.
+        // The holder may have lost a lock under which an enclosing run still works. To join that
+        // run, the request must treat its holder name as inherited, like one from `OARLOCK_AS`.
         if nesting::needs_inherited_name(client, &request).await {
             request.lease_kind = HolderLeaseKind::Inherited;
         }
@@ -128,6 +128,7 @@ impl RunArgs {
                 if error.kind() == Some("superseded") && sent_options.pipeline.is_none() {
                     return Err(self.fail_unless_outdated(client, &request, error).await);
                 }
+                // The error stays as it is, unless another host has taken the tick.
                 return Err(self.skip_taken_tick(client, error, is_legacy).await);
             }
         };
@@ -180,9 +181,9 @@ impl RunArgs {
     }
 
     /// Acquires the locks for the current tick, which is one scheduled run of a `--once-per` job. A
-    /// previous run that started late may still hold them, so this retries for half a period. The
-    /// cluster could take a later start for the next tick, and would then skip that tick's real
-    /// run.
+    /// previous run that started late may still hold them, so this retries, but only for half a
+    /// period. The cluster could count a later start as the next tick, and would then skip that
+    /// tick's real run.
     async fn acquire_tick(
         &self,
         sender: &Client,
@@ -275,8 +276,8 @@ impl RunArgs {
         caller: &mut Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        // Such a cluster has no ticks, so a minimum hold time keeps other hosts from repeating a
-        // scheduled run.
+        // Such a cluster does not record scheduled runs, so a minimum hold time keeps other hosts
+        // from repeating one.
         let mut request = legacy::downgrade(request);
         if let Some(period) = self.once_per {
             request.options.min_hold.get_or_insert(shortest_hold(period));
@@ -288,8 +289,8 @@ impl RunArgs {
             if let Some(lock) = self.try_inherited_name(holder_name, &request, context).await? {
                 return Ok(lock);
             }
-            // Under the name, this command could share a grant with a parallel one. Without the
-            // name, it queues like any other client.
+            // The attempt holds nothing, because under the name this command could share a grant
+            // with a parallel one. Without the name, it queues like any other client.
             *caller = caller.without_holder();
             request.set_caller(caller);
         }
@@ -333,6 +334,9 @@ impl RunArgs {
 
     /// Returns the request, without the wait and the request id, which differ between attempts.
     fn request(&self, caller: &Caller) -> LockRequest {
+        // With a holder name from `OARLOCK_AS`, the leases join only a lock that the holder keeps
+        // or that an enclosing `oarlock run` holds. With an explicit name, they join any grant of
+        // the holder. Both kinds have their own TTL, and do not persist after the command.
         let lease_kind = if self.is_inherited() {
             HolderLeaseKind::Inherited
         } else {
@@ -379,6 +383,8 @@ impl RunArgs {
                 request.wait_ms = Some(sent_wait_ms.min(LONG_WAIT_MS_MAX));
             }
 
+            // No other command uses the new id. `probe` publishes the wait for `--probe`, and
+            // `withdrawn` cancels it if the application of a sidecar has failed.
             let has_new_id = true;
             let acquire = waiting::acquire(
                 sender,
@@ -409,9 +415,9 @@ impl RunArgs {
                         continue;
                     }
 
-                    // A newer build that merely queues ends the wait of a job for its own holder's
-                    // grant. It rejects no new request of that job, so ask once more.
-                    // `None` compares as less, so this retries once for each higher build number.
+                    // A newer build that only queues ends a job's wait to join its holder's grant,
+                    // but would not reject a new request of that job, so send one. `None` compares
+                    // as less, so this retries once for each higher build number.
                     let newer_build = failure.extensions.newer_build;
                     if request.holder.is_some() && newer_build > superseded_by {
                         superseded_by = newer_build;

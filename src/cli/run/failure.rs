@@ -67,9 +67,10 @@ impl Failure {
     /// of the work may still be running, so the lock-delay applies. `Failed` means that the work
     /// ended by itself.
     pub(super) fn of_command(exit: CommandExit, on_failure: &OnFailureArgs) -> Option<Self> {
-        // A command that gave way or was canceled has not failed, so it never keeps the lock. The
-        // exception is a canceled command that has also exceeded `--at-most`. The exit code does
-        // not matter, because it may be that of a signal handler.
+        // A command that was stopped for a waiter (`--give-way`) or canceled by a signal has not
+        // failed, so it never keeps the lock. The exception is a canceled command that has also
+        // exceeded `--at-most`. The exit code does not matter, because it may be that of a signal
+        // handler.
         if exit.gave_way {
             return Some(Self::stopped("the command gave way to a waiter"));
         }
@@ -105,8 +106,9 @@ impl Failure {
         Self { result: WorkResult::Stopped, reason: reason.into(), keeps_lock: false }
     }
 
-    /// Releases or keeps the locks. Returns the loss if a lock had already ended. `lock_delay` is
-    /// the value of `--lock-delay`.
+    /// Releases the locks or, with `keeps_lock`, leaves them held until a person releases them.
+    /// Returns the loss if the cluster says that a lock had already ended, and otherwise `None`.
+    /// `lock_delay` is the value of `--lock-delay`.
     pub(super) async fn report(
         &self,
         client: &Client,
@@ -120,9 +122,9 @@ impl Failure {
         let lock_delay = lock_delay.filter(|delay| is_stopped && !delay.is_zero());
         let send = async || lock.report_failure(self.result, &self.reason, self.keeps_lock).await;
 
-        // Without a known protection at stake, the report has only the time of a release. The same
-        // goes for a lost lock, whose expiry applies the lock-delay anyway. A keep is always sent.
-        // A lost lock is not renewed, so its retries end with its lease.
+        // The report is retried if it keeps the lock, or starts a lock-delay on a lock that is
+        // still held (the expiry of a lost lock starts the delay anyway). Otherwise it gets only as
+        // much time as a release. A lost lock is not renewed, so its retries end with its lease.
         let deadline = release_deadline(&lock);
         let result = if self.keeps_lock || (lock_delay.is_some() && lock.is_held()) {
             retrier.retry(&lock, send).await
@@ -189,8 +191,8 @@ impl Failure {
         log_line(&format!("{name} is in lock-delay for {}, because {}", span(delay), self.reason));
     }
 
-    /// Tells the user about each lock that stays unavailable, or that should have. Returns the
-    /// first loss.
+    /// Tells the user about each lock that stays unavailable, or that could not be kept locked as
+    /// requested. Returns the first rejection which shows that a lock had already been lost.
     fn log_results(
         &self,
         leases: &[Lease],

@@ -70,8 +70,9 @@ impl RunFreezeArgs {
         // The guard needs a lease with its local deadline, which only a renewal returns.
         let frozen = client.freeze(freeze_request(scope, args, caller)).await?;
         let (lease, trust) = client.renew(&frozen.lease_id).await?;
-        // `keep` starts the guard. With `None`, it reports a loss with the default notice.
-        let freeze = client.keep(vec![lease], trust, None).await?;
+        // `keep` starts the guard. By default, it reports a loss a third of the TTL before expiry.
+        let stop_before = None;
+        let freeze = client.keep(vec![lease], trust, stop_before).await?;
         if !self.drain {
             return Ok(Some(freeze));
         }
@@ -126,21 +127,22 @@ struct Drain<'a> {
 }
 
 impl Drain<'_> {
-    /// Waits until no frozen lock is held by another client or is in its lock-delay.
+    /// Waits until no frozen lock is held by another client or is in its lock-delay. The deadline
+    /// `wait_until` is a time since boot.
     async fn wait(&self, freeze_lease_id: &str, wait_until: Duration) -> Result<(), CliError> {
         let scope = self.scope;
         let mut reported = BTreeSet::new();
         loop {
             let busy = match self.busy_locks().await {
                 Ok(busy) => busy,
-                // An expired ID token renews the locks and the freeze, but cannot read other locks.
-                // The client has already retried until its deadline, so the next attempt needs no
-                // pause.
+                // An expired ID token can still renew the locks and the freeze, but cannot read
+                // other locks, so wait for a new token. The client has already retried until its
+                // deadline, so the next attempt needs no pause.
                 Err(error) if error.is_id_token_expired() && since_boot() < wait_until => continue,
                 Err(error) => return Err(error.into()),
             };
-            // The result is valid only if the freeze was in force during the whole poll.
             if busy.is_empty() {
+                // If the freeze ended during the poll, a lock may have been acquired since.
                 return self.confirm_freeze(freeze_lease_id).await;
             }
 
@@ -175,8 +177,8 @@ impl Drain<'_> {
         CliError::exit(HELD, message)
     }
 
-    /// The tokens of the grants that the drain does not wait for: those of this command, and those
-    /// of its named holder under which no parallel command runs.
+    /// The tokens of the grants whose end `--drain` does not wait for: those of this command, and
+    /// those of its named holder under which no parallel command runs.
     async fn own_tokens(&self) -> Result<BTreeSet<u64>, ClientError> {
         let mut tokens = BTreeSet::new();
         if let Some(name) = self.holder_name
@@ -231,8 +233,8 @@ impl Drain<'_> {
             names_to_inspect.push(self.scope.to_owned());
         }
 
-        // The listing of an older node does not even show whether a lock is closed, so each lock
-        // takes a request of its own. One busy lock is enough to keep waiting, which saves the rest.
+        // An older node omits the lock-delays from its listing, so each lock takes a request of its
+        // own. One busy lock is enough to keep waiting, which saves the remaining requests.
         for name in &names_to_inspect {
             if !busy.is_empty() {
                 break;

@@ -51,7 +51,8 @@ pub(super) async fn keep(
     is_stopped: bool,
     retrier: &mut Retrier<'_>,
 ) -> LockLoss {
-    // This precedes every hand-over, because the guard stops renewing once one lease has ended.
+    // A lock cannot be handed over while another command of the holder shares it. The wait precedes
+    // every hand-over, because the guard stops renewing once one lease has ended.
     if let Some(holder_name) = holder_name {
         wait_for_other_commands(client, &lock, holder_name, retrier).await;
     }
@@ -66,7 +67,8 @@ pub(super) async fn keep(
         match hand_over(client, &lock, lease, reason, retrier).await {
             Ok(kept) => log_line(&describe_kept(&kept, reason)),
             Err(ClientError::Refused(problem)) if problem.kind == "grant-shared" => {
-                // A grant that has another lease of the holder cannot be handed over.
+                // A grant that another command of the holder shares cannot be handed over. This
+                // lease is released, or left to expire if `is_stopped`.
                 leave_shared_grant(client, lease, is_stopped).await;
             }
             Err(error) => {
@@ -138,8 +140,9 @@ async fn leave_shared_grant(client: &Client, lease: &Lease, is_stopped: bool) {
     }
 }
 
-/// Frees a lease from its named holder, whose release at the end of the pipeline must not free the
-/// lock. Errors are ignored here, because the result of the hand-over shows their effect.
+/// Prepares the hand-over of a lease to one that never expires, for `--on-failure keep`: releases
+/// the named holder's other leases on the lock, and removes the maximum hold time. Errors are
+/// ignored here, because the result of the hand-over shows their effect.
 async fn leave_holder(
     client: &Client,
     lock: &LockGuard,
@@ -171,9 +174,10 @@ async fn leave_holder(
     let _ = retrier.retry(lock, remove_max_hold).await;
 }
 
-/// Hands one lock over to a new, dedicated holder, so that the job's identity can release it by
-/// name. If that name is in use or cannot be checked, or a quota has no room for another holder,
-/// the new lease has no holder.
+/// Keeps one lock after a failure, by handing it over to a lease that never expires. That lease
+/// gets a new, dedicated holder, so that the job's identity can release it by name. If that name is
+/// in use or cannot be checked, or a quota has no room for another holder, the new lease has no
+/// holder.
 async fn hand_over(
     client: &Client,
     lock: &LockGuard,
@@ -195,14 +199,14 @@ async fn hand_over(
             Err(ClientError::Refused(problem)) if problem.status == 429 => Ok(None),
             result => result.map(Some),
         };
-        if let Some((kept, _)) = retrier.retry(lock, send).await? {
+        if let Some((kept, _local_deadline)) = retrier.retry(lock, send).await? {
             return Ok(kept);
         }
     }
 
     let request = hand_over_request(lease, reason);
     let send = async || client.hand_over_to(&lease.lease_id, None, request.clone()).await;
-    let (kept, _) = retrier.retry(lock, send).await?;
+    let (kept, _local_deadline) = retrier.retry(lock, send).await?;
     Ok(kept)
 }
 

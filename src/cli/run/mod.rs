@@ -363,7 +363,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
         Err(error) => return Err(args.exit_without_lock(&client, error).await),
     };
     let acquired_at = since_boot();
-    // Below feature level 8, `--ci` may have queued without its number. `--give-way` must know.
+    // `--give-way` needs the grant's build number. Below feature level 8, the grant may have none.
     args.options.build = build;
     // A lease that joins a named holder's grant can be shorter than `--ttl`.
     let stop_before = args.fit_stop_before(stop_before, lock.leases());
@@ -384,12 +384,13 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     {
         Ok(supervisor) => supervisor,
         Err(error) => {
+            // This is no error of an acquire, so `exit_without_lock` must not map its exit code.
             args.give_up(&client, lock).await;
             lift_freeze(freeze).await;
             return Err(error);
         }
     };
-    // Warn of a scheduled freeze that starts soon, without delaying the command.
+    // Warn if a scheduled freeze of the first lock starts soon, without delaying the command.
     if let Some(name) = args.names.first() {
         drop(tokio::spawn(schedule::warn_of_next(client.clone(), name.clone())));
     }

@@ -111,6 +111,8 @@ impl ProcessTree {
         // loop finite.
         for _ in 0..ROUNDS_MAX {
             let member_pids = self.member_pids(processes);
+            // A member is a process whose parents lead to the root. A detached process is no
+            // member, but its process group or an earlier scan shows that it belongs to the tree.
             let detached_pids: BTreeSet<i32> = processes
                 .iter()
                 .filter(|process| self.is_detached(process, &member_pids))
@@ -223,9 +225,10 @@ impl ProcessTree {
             let _ = send_to_group(self.command_group, signal);
         }
 
+        // A group is signalled as a whole only if it has no outsiders, which these ids reveal.
+        let member_pids = self.member_pids(processes);
         // A nested `oarlock run` forwards the signal itself, so the subtree of its watchdog would
         // get the signal twice.
-        let member_pids = self.member_pids(processes);
         let targets = self.members_except(processes, |process| process.name == WATCHDOG_NAME);
 
         let mut foreign = ForeignProcesses::new();
@@ -266,8 +269,8 @@ impl ProcessTree {
             return if is_first_signal { send(leader.pid, signal) } else { Ok(()) };
         }
 
-        // A signal to the group would also reach the processes in it that are not descendants. The
-        // root does not count, because the watchdog survives the signals to its group.
+        // A signal to the group would also reach the processes in it that are not descendants. If
+        // the root of the tree is in the group, it is the watchdog, which survives such signals.
         let has_outsider = processes.iter().any(|process| {
             process.group == group
                 && process.pid != self.root

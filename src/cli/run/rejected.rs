@@ -28,9 +28,9 @@ impl RunArgs {
             return self.skipped(&skip::describe_holder(client, problem).await);
         }
 
-        // Below feature level 8, the CLI may have found the newer build itself, or have decided
-        // that the job fails. The exit code `SUPERSEDED` marks that decision, which must not turn
-        // into a skip.
+        // Below feature level 8, the CLI may have found the newer build itself, and sets only
+        // `newer_build`. The exit code is already `SUPERSEDED` if that build may belong to another
+        // pipeline (`fail_unless_outdated`), and this failure must not turn into a skip.
         let is_superseded =
             error.kind() == Some("superseded") || error.extensions.newer_build.is_some();
         if is_superseded && error.exit_code != SUPERSEDED {

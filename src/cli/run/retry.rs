@@ -46,7 +46,8 @@ impl<'a> Retrier<'a> {
             };
 
             // After a signal, the process must exit soon. Without time for a pause, the lease would
-            // expire before the next attempt.
+            // expire before the next attempt. A lease without expiry (`None`) would not bound the
+            // retries, so it gets none.
             let has_time_left = lock.trust().left().is_some_and(|left| left > BACKOFF);
             if self.signal.is_some() || !has_time_left {
                 return Err(error);
@@ -57,7 +58,8 @@ impl<'a> Retrier<'a> {
                 let names = lock_names(lock);
                 log_line(&format!("{names}: holding the lock and retrying: {error}"));
             }
-            if !self.pause().await {
+            let is_interrupted = !self.pause().await;
+            if is_interrupted {
                 return Err(error);
             }
         }

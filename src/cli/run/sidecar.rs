@@ -36,8 +36,9 @@ use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 
 /// Acquires the lock, and queues for it again after each loss, until a signal arrives or the
 /// request is rejected. This is leader election for an application in another process, which polls
-/// `probe` to learn whether it leads. Returns the exit status of this process, even after a normal
-/// stop.
+/// `probe` to learn whether it leads. After `leave`, the probe reports neither leader nor standby.
+/// The lock counts as lost `stop_before` ahead of its lease deadline.
+/// Returns the exit status of this process, even after a normal stop.
 pub(super) async fn campaign(
     globals: &GlobalArgs,
     args: &RunArgs,
@@ -101,8 +102,10 @@ pub(super) async fn campaign(
             LeadershipEnd::Failed(failure) => {
                 // The lock was lost, or the application stayed unready. Its work may still be
                 // running, so a failure report, unlike a release, applies the lock-delay.
-                let mut retrier = Retrier::new(&mut signals, None);
-                Box::pin(failure.report(&client, lock, args.lock_delay, None, &mut retrier)).await;
+                let (terminal, holder_name) = (None, None);
+                let mut retrier = Retrier::new(&mut signals, terminal);
+                Box::pin(failure.report(&client, lock, args.lock_delay, holder_name, &mut retrier))
+                    .await;
                 if let Some(signal) = retrier.signal {
                     return CliError::status(0).by_signal(signal);
                 }
@@ -149,6 +152,7 @@ async fn lead(
     // An application that stays unready cannot do the work, so a standby gets the lock.
     let release_after = args.probe.release_after.unwrap_or(args.ttl);
     tokio::select! {
+        // No terminal is passed, so SIGHUP is ignored.
         signal = interruption(signals, None) => LeadershipEnd::Signal(signal),
         loss = lock.lost() => {
             log_line(&format!("{names}: the lock was lost; rejoining the queue: {loss}"));

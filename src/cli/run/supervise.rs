@@ -102,7 +102,7 @@ pub(super) struct Supervisor<'a> {
 impl<'a> Supervisor<'a> {
     /// Tells the watchdog to start the command, and waits for its process id. The watchdog is a
     /// second process, which stops the command by the lease deadline even if this process is killed
-    /// or suspended.
+    /// or suspended. `stop_before` is how long before that deadline the command gets SIGTERM.
     pub(super) async fn start(
         args: &'a RunArgs,
         stop_before: Duration,
@@ -117,7 +117,8 @@ impl<'a> Supervisor<'a> {
             .map_err(|error| CliError::node(format!("cannot install a signal handler: {error}")))?;
 
         // The deadlines precede the start, so that the command never runs without them. With
-        // `--on-lost warn`, the command may outlive its lock, and the watchdog gets none.
+        // `--on-lost warn`, the command may outlive its lock, and the watchdog gets none. A lease
+        // that never expires has none either. `Renewed` also carries the first deadlines.
         if args.on_lost == OnLost::End
             && let Some(deadlines) = deadlines(lock.trust(), stop_before)
         {
@@ -168,8 +169,8 @@ impl<'a> Supervisor<'a> {
         let too_long_at = self.args.at_most.map(|at_most| since_boot().saturating_add(at_most));
 
         while !self.is_finished() {
-            // `cause` stays `ByItself` until a loss or `--at-most` stops the command. Each of those
-            // has scheduled a SIGKILL already.
+            // `cause` stays `ByItself` until a loss or `--at-most` stops the command. After either,
+            // a SIGKILL is already scheduled, so the time limit no longer matters.
             let has_time_limit = self.cause == ExitCause::ByItself;
 
             // Only one loss is handled, and waiters no longer matter after it. Once the watchdog
@@ -187,8 +188,8 @@ impl<'a> Supervisor<'a> {
                 signal = self.setup.signals.next() => self.forward_signal(signal).await,
 
                 // Events of the lock. With `--on-lost warn`, the watchdog enforces no deadline.
-                Some(trust) = renewals.next(), if self.args.on_lost == OnLost::End => {
-                    self.on_renewal(trust).await;
+                Some(local_deadline) = renewals.next(), if self.args.on_lost == OnLost::End => {
+                    self.on_renewal(local_deadline).await;
                 }
                 Some(wanted) = waiters.next(), if !self.is_loss_reported => {
                     self.on_waiter(&wanted, lock).await;
@@ -249,8 +250,8 @@ impl<'a> Supervisor<'a> {
                 self.stop_signal = Some(Signal::TERM);
                 self.is_stopped_by_watchdog = true;
 
-                // This process sets `cause` before it asks for a stop. If that is still unset, the
-                // watchdog has reached the lease deadline by itself.
+                // This process sets `cause` before it asks for a stop. If that is still the initial
+                // `ByItself`, the watchdog has acted because the lease deadline is near.
                 if self.cause == ExitCause::ByItself {
                     self.cause = ExitCause::Lost;
                 }
@@ -479,7 +480,8 @@ impl<'a> Supervisor<'a> {
         self.setup.tree.track(self.tree.tracked());
         std::mem::swap(&mut self.tree, &mut self.setup.tree);
 
-        // A SIGKILL to the process group kills both, so the command may be exiting already.
+        // A SIGKILL to the process group kills both the watchdog and the command, so the command
+        // may be exiting already. The handling of its exit then deals with its descendants.
         let command_exit = async {
             while self.exit_status.is_none() {
                 let child = self.setup.children.next().await;

@@ -179,7 +179,8 @@ async fn cancel_acquire(
 
 /// Sends a cancelled acquire again to learn its lease ids. A retry with the same request id returns
 /// the leases of the original request. `queued_leases` has the ids that its `queued` events have
-/// already reported, by lock name.
+/// already reported, by lock name. `route` must select the same API path as the original did, or
+/// the cluster sees a different request with a reused id.
 async fn find_lease_ids(
     client: &Client,
     mut request: WithTerms<AcquireManyRequest>,

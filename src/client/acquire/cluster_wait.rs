@@ -100,7 +100,8 @@ impl Client {
         let (status, response_body) =
             self.acquire_with_reauth(path, body.clone(), wait, on_queued, id_source).await?;
 
-        // A current cluster accepts long waits, so its `bad-request` has another cause.
+        // Retry only if the rejection suggests an old cluster. A current one accepts long waits, so
+        // its `bad-request` has another cause.
         let may_be_too_long = status == StatusCode::BAD_REQUEST
             && ms(wait) > WAIT_MS_MAX
             && response_error(status, &response_body).may_be_unsupported();
@@ -113,9 +114,9 @@ impl Client {
         Box::pin(self.acquire_with_reauth(path, shortened_body, hour, on_queued, id_source)).await
     }
 
-    /// Sends an acquire, and sends it again with another identity if the nodes reject the current
-    /// one. Unlike other requests, a queued acquire also waits for such an identity, because giving
-    /// up would cost its queue position.
+    /// Sends an acquire, and sends it again with another identity (token or certificate) if the
+    /// nodes reject the current one. Unlike other requests, a queued acquire also waits for such an
+    /// identity, because giving up would cost its queue position.
     async fn acquire_with_reauth(
         &self,
         path: &str,
@@ -213,8 +214,9 @@ impl Client {
         // toward the quota, so a 429 is not final.
         attempt_log.replaces_wait = id_source == IdSource::Resend;
 
-        // A brief wait helps only if the lock is free soon. That is unlikely after a long wait, and
-        // for a retry, which may be queued already.
+        // A brief wait lasts only as long as the node allows on the multiplexed connection. It
+        // helps only if the lock is free soon. That is unlikely after a long wait, and for a retry,
+        // which may be queued already.
         request.waits_briefly = true;
         if has_new_id
             && self.nodes.last_wait_ms.load(Relaxed) < LONG_WAIT_MS
@@ -224,8 +226,9 @@ impl Client {
             return Ok(response);
         }
 
-        // A long wait needs a connection of its own. It is charged to the budget (lane) for waits,
-        // so that it cannot use up the connections of renewals.
+        // A long wait needs a connection of its own, on which `waits_briefly` has no effect. It is
+        // charged to the budget (lane) for waits, so that it cannot use up the connections of
+        // renewals.
         request.may_multiplex = false.into();
         request.lane = Lane::Waiting;
         Box::pin(self.wait_on_stream(&request, hedge_config, attempt_log, on_queued)).await
@@ -302,9 +305,10 @@ impl Client {
         self.nodes.promote(node);
 
         // Waiting may resolve any conflict, including a different permit limit. The next acquires
-        // probably have to wait too, so they skip the fast path.
+        // probably have to wait too, so record a long wait, which makes them skip the fast path.
         if status == StatusCode::CONFLICT {
             self.nodes.last_wait_ms.store(LONG_WAIT_MS, Relaxed);
+            // If the node has queued the request, it reports an unknown outcome.
             attempt_log.is_ambiguous = is_outcome_unknown(&body);
             return None;
         }
@@ -336,6 +340,7 @@ impl Client {
             };
 
             // If the caller cancels the acquire before the last event, it may be queued or granted.
+            // The log reports that when it is dropped, so the flag is set while the stream is read.
             let was_ambiguous = std::mem::replace(&mut attempt_log.is_ambiguous, true);
             let result = match timeout_at(deadline, last_event(&mut events, on_queued)).await {
                 Ok(result) => result.and_then(|response| self.classify(response)),
@@ -345,8 +350,8 @@ impl Client {
             };
             attempt_log.is_ambiguous = was_ambiguous;
 
-            // A 429 for the request rate is retried after a pause, if the wait lasts that long. The
-            // node is healthy, so it keeps its rank.
+            // A 429 for the request rate is retried if the wait lasts long enough. `hedge` makes
+            // the pause before its next attempt. The node is healthy, so it keeps its rank.
             if let Err(AttemptError::Busy(response)) = &result
                 && attempt_log.pause_for_rate(node, response, &hedge_config)
             {

@@ -73,7 +73,8 @@ impl Client {
 
         // The process has a limited number of connections for waits, and a ticket is a place in the
         // queue for one. It keeps the connection until this function returns. A request without a
-        // wait is brief, and the cleanup of a cancelled acquire has its own limit.
+        // wait is brief, and the cleanup of a cancelled acquire has its own limit. `key` identifies
+        // the cluster and the requested locks.
         let needs_ticket = !wait.is_zero() && id_source != IdSource::Cleanup;
         let ticket = if needs_ticket { Some(self.wait_queue.join(key)) } else { None };
 
@@ -124,9 +125,11 @@ impl Client {
         let mut is_ambiguous = false;
         let mut backoff = Duration::ZERO;
 
-        // The first poll does not wait for its turn, so that a free lock is granted immediately.
+        // The first poll is sent without consulting `ticket`, so that a free lock is granted
+        // immediately.
         loop {
             self.nodes.refresh_identity_if_due();
+            // The generation numbers the client's identities, and tells which one a node rejected.
             let generation = self.nodes.credentials.generation();
             let sent_at = since_boot();
             let result = match self.send_hedged(&request).await {
@@ -200,7 +203,8 @@ impl Client {
         let mut response = (status, encode(&problem)?);
 
         // A delayed poll must not acquire the lock after the caller has given up, so make the
-        // cluster remember the request id as rejected. That may return a grant instead.
+        // cluster remember the request id as rejected. That may return a grant instead, whose local
+        // lease deadline counts from `sent_at`.
         let sent_at = since_boot();
         if is_ambiguous {
             response = self.finalize_rejection(request, response).await?;

@@ -87,7 +87,8 @@ impl Client {
         // failure disarms it.
         let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
         if request.terms.once.is_some() {
-            // A release would record a successful run of a job that has not started.
+            // `once` grants the lock once per tick of a scheduled job. A release would record a
+            // successful run, although the job has not started.
             pending.disarm();
         }
         let on_queued = |queued: Queued| {
@@ -104,7 +105,8 @@ impl Client {
         result
     }
 
-    /// Sends a request that has a request id. The caller is responsible for any cleanup.
+    /// Sends a request that has a request id. The caller is responsible for any cleanup. Returns
+    /// the leases and the earliest of their local deadlines.
     pub(crate) async fn acquire_all(
         &self,
         request: &WithTerms<AcquireManyRequest>,
@@ -118,8 +120,10 @@ impl Client {
             body: encode(request)?,
             wait: Duration::from_millis(request.request.wait_ms.unwrap_or(0)),
             id_source,
+            // Requests for the same locks share a queue if they have to wait in this process.
             key: self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str())),
         };
+        // The options of the request determine the feature level that the cluster must have.
         let client = self.requiring_level(request.terms.required_level());
         let ((status, body), sent_at) = client.send_acquire(acquire, &mut on_queued).await?;
         let granted: Leases = decode_at(client.required_level, status, &body)
@@ -132,7 +136,7 @@ impl Client {
 
         // The local deadline is the send time plus the time in the queue plus the TTL. A named
         // holder may have been queued by an earlier request, so its queue time must not count.
-        // `IdSource::Application` omits it.
+        // The deadline for `IdSource::Application` leaves it out, as it does for any retry.
         let id_source =
             if request.terms.holder.is_some() { IdSource::Application } else { id_source };
         let deadlines = granted.leases.iter().map(|lease| id_source.lease_deadline(sent_at, lease));

@@ -52,7 +52,9 @@ impl Client {
         let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(GRACE_MS);
 
-        // `pending` cleans up if this future is dropped, or if the outcome stays unknown.
+        // `pending` cleans up if this future is dropped, or if the outcome stays unknown. It may
+        // have to resend the request for that. It takes the multi-lock form, and the route leads
+        // back to the single-lock endpoint.
         let mut pending = PendingAcquire::new(self, id_source, Route::PreferSingleLock, || {
             to_multi_lock(name, &request)
         });
@@ -70,7 +72,9 @@ impl Client {
         Ok(result?)
     }
 
-    /// Sends a request that has a request id. The caller is responsible for any cleanup.
+    /// Sends a request that has a request id. Returns the lease, and the local deadline until which
+    /// the client may assume that it holds it. `id_source` says who chose the request id. The
+    /// caller is responsible for any cleanup.
     pub(crate) async fn acquire_one(
         &self,
         name: &str,

@@ -87,7 +87,8 @@ impl CurrentIdentity {
         reloaded.source = None;
 
         // A source that only reloads credentials must not remove the proxy, and one that only
-        // reloads certificates must not remove the ID token.
+        // reloads certificates must not remove the ID token, which refreshes itself independently
+        // of the source.
         if reloaded.proxy.is_none() {
             reloaded.proxy.clone_from(&identity.proxy);
         }

@@ -67,6 +67,7 @@ impl RefreshedIdToken {
         fetch: impl AsyncFn() -> Result<IdToken, IdTokenError> + Send + 'static,
     ) -> Result<Self, IdTokenError> {
         let state = Arc::<Mutex<RefreshState>>::default();
+        // Wakes the thread for an early refresh when the cluster rejects a token as expired.
         let rejections = Arc::<Notify>::default();
 
         // Nothing is sent on this channel. Dropping `Self` closes it, which stops the thread.

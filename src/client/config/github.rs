@@ -55,7 +55,7 @@ impl Identity {
         audience: &str,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, IdTokenError> {
-        // An empty audience means that the option is not set.
+        // `text::value` strips whitespace and quotes. An empty audience means that it is not set.
         let audience = text::value(audience);
         if audience.is_empty() {
             return Ok(self);
@@ -154,6 +154,7 @@ impl TokenRequest {
 
         // This is a single request to the token service, outside the client's pool. It starts at
         // the host's first address (offset 0), and needs no shared connection count or send state.
+        // `Responses` means that it is not an event stream.
         let purpose = ConnectionPurpose::Responses;
         let mut connection = HttpConnection::open(endpoint, 0, identity, purpose, Arc::default())
             .await

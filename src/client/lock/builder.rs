@@ -64,7 +64,8 @@ impl Client {
             .collect();
 
         // Defaults that the builder's methods can change. The grace period keeps the request queued
-        // while the client reconnects to another node.
+        // while the client reconnects to another node. Without `stop_before`, the guard reports a
+        // loss a third of the TTL before the local deadline.
         let request = AcquireManyRequest {
             locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
@@ -263,7 +264,8 @@ impl LockBuilder {
             remaining = deadline.saturating_sub(since_boot());
             match result {
                 Ok(Some(guard)) => return Ok(guard),
-                // The grant was already lost when it arrived (a late grant), so try again.
+                // The grant was already lost when it arrived (a late grant), so try again. Once the
+                // time for that is over, `acquire_with_new_request` returns an error instead.
                 Ok(None) => had_late_grant = true,
                 // The request has dropped out of the queue, but the caller still has time.
                 Err(ClientError::Refused(problem)) if should_requeue(&problem, wait, remaining) => {
@@ -315,9 +317,10 @@ impl LockBuilder {
                 }
                 // The lease expired before a node could respond, so there is nothing to release.
                 // `discard_grant` only decides whether there is time for another attempt.
+                let leases_to_release = &[];
                 return self
                     .client
-                    .discard_grant(&[], failure.error, wait_until)
+                    .discard_grant(leases_to_release, failure.error, wait_until)
                     .await
                     .map(|()| None);
             }

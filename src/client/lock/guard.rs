@@ -85,7 +85,8 @@ impl Client {
         }
     }
 
-    /// Starts the task that renews the leases, and returns their guard.
+    /// Starts the task that renews the leases, and returns their guard. `trust` is their local
+    /// deadline, and `stop_before` is how long before it the guard reports the lock as lost.
     pub(crate) fn start_guard(
         &self,
         leases: Vec<Lease>,
@@ -95,8 +96,9 @@ impl Client {
         let lease_ids = lease_ids_of(&leases);
         let (keep_alive, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
         let (release_sender, release_receiver) = oneshot::channel();
-        let tokens = leases.iter().map(|lease| lease.token).collect();
-        tokio::spawn(keep_alive.run(tokens, release_receiver));
+        // Only a test cluster pushes revocations, which the task matches by fencing token.
+        let fencing_tokens = leases.iter().map(|lease| lease.token).collect();
+        tokio::spawn(keep_alive.run(fencing_tokens, release_receiver));
 
         // `HeldGuard` registers the grants, so that an error can say that this process holds the
         // lock.
@@ -131,7 +133,8 @@ impl LockGuard {
 
     /// Whether the lock is held and not about to be lost.
     pub fn is_held(&self) -> bool {
-        // A test expects a force release to take effect before the keep-alive task has run.
+        // Only the client of a `TestCluster` has `revocations`, the tokens that its test has
+        // force-released. The test expects that to take effect before the keep-alive task has run.
         if let Some(revocations) = &self.client.revocations
             && self.leases.iter().any(|lease| revocations.borrow().contains_key(&lease.token))
         {
@@ -282,7 +285,8 @@ impl fmt::Debug for UntilLost {
 impl Future for UntilLost {
     type Output = Loss;
 
-    /// Completes once the keep-alive task reports the loss of the lock, or is overdue.
+    /// Completes once the keep-alive task reports the loss of the lock, or the time has come at
+    /// which the lock counts as lost even without a report.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Loss> {
         let Self { state, wait } = &mut *self;
         let slot = wait.get_mut().unwrap_or_else(PoisonError::into_inner);

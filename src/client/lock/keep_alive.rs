@@ -249,7 +249,9 @@ impl KeepAlive {
         tokens: Vec<u64>,
         mut release_receiver: oneshot::Receiver<ReleaseRequest>,
     ) {
-        // Only a test cluster pushes revocations. Otherwise a failed renewal reveals the loss.
+        // A real cluster does not notify a holder, so a failed renewal reveals the loss.
+        // `until_revoked` completes only with the test cluster of `testing`, which reports a force
+        // release at once.
         let until_lost = async {
             tokio::select! {
                 biased;
@@ -272,7 +274,8 @@ impl KeepAlive {
             }
         };
 
-        // The cleanup guard in the request makes `Client::given_back` wait for this release.
+        // The cleanup guard counts this release as pending, so that a program can wait for it with
+        // `Client::given_back` before it exits.
         if let Ok((result_sender, _cleanup_guard)) = release_request {
             let result = release_all(&self.client, &self.lease_ids).await;
 
@@ -320,6 +323,7 @@ impl KeepAlive {
             sleep_until(align_renewal(start, plan.renew_at, phase)).await;
 
             let sent_at = since_boot();
+            // The response also reports whether another client has requested one of the locks.
             let (lease_deadline, competing_request) = match self.renew(plan).await {
                 Ok(renewed) => renewed,
                 Err(loss) => return loss,
@@ -350,6 +354,7 @@ impl KeepAlive {
         // While a request gets no response, the client resends it on new connections.
         let client = Client { resend_interval: plan.resend_interval(), ..self.client.clone() };
         let mut last_error = None;
+        // The times are measured since boot, so zero sends the first attempt immediately.
         let mut send_at = Duration::ZERO;
 
         loop {
@@ -403,8 +408,8 @@ pub(crate) fn lease_ids_of(leases: &[Lease]) -> Arc<[String]> {
     leases.iter().map(|lease| lease.lease_id.clone()).collect()
 }
 
-/// Renews leases concurrently. Returns their earliest local deadline, and a competing request if
-/// there is one.
+/// Renews leases concurrently. Returns their earliest local deadline and, if other requests wait
+/// for these locks, the one with the highest waiting build number.
 pub(crate) async fn renew_all(
     client: Client,
     lease_ids: Arc<[String]>,

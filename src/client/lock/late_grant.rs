@@ -26,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Renews new leases if little of their local deadline `trust` is left, and returns the
-    /// deadline. Fails for a late grant, whose guard would report a loss at once, and releases
-    /// nothing. `stop_before` is how long before the deadline a guard reports the loss.
+    /// deadline. Fails, without releasing the leases, if the grant arrived so late that its guard
+    /// would report a loss at once. A guard does that `stop_before` ahead of the deadline.
     pub(crate) async fn confirm_grant(
         &self,
         leases: &[Lease],
@@ -37,7 +37,7 @@ impl Client {
         if needs_initial_renewal(leases, trust) {
             let renewal = Box::pin(renew_all(self.clone(), lease_ids_of(leases))).await;
             match renewal {
-                Ok((renewed, _competing_request)) => trust = renewed,
+                Ok((new_deadline, _waiter_for_these_locks)) => trust = new_deadline,
                 // A grant with enough time left survives an outage, as any held lock does.
                 Err(ClientError::Unreachable(_) | ClientError::Unknown(_))
                     if !counts_as_lost(trust, stop_before) => {}
@@ -95,7 +95,8 @@ impl Client {
         }
         match error {
             // The cluster reports an expired grant as `lease-gone`. Every late grant must reach the
-            // caller as `ClientError::Unknown`, which the other kind already is.
+            // caller as `ClientError::Unknown`, like one that this client has detected by its local
+            // deadline.
             ClientError::Refused(_) if error.is_late_grant() => {
                 Err(ClientError::late_grant(&error.to_string()))
             }

@@ -109,11 +109,12 @@ impl HolderClient {
             ..AcquireManyRequest::default()
         };
 
-        // `true`: the holder's name is the default owner, and the metadata identifies the process.
-        default_owner::set_owner(&mut request, true, &self.client.options.identity);
+        // The holder's name is the default owner, so the metadata identifies the process.
+        let has_holder = true;
+        default_owner::set_owner(&mut request, has_holder, &self.client.options.identity);
 
         let request = WithTerms { request, terms: Terms::default() };
-        let (mut granted, _) = self.acquire_locks(request, |_| {}).await?;
+        let (mut granted, _local_deadline) = self.acquire_locks(request, |_position| {}).await?;
 
         // One lock was requested, so a valid grant has one lease.
         let Some(lease) = granted.leases.pop() else {
@@ -122,9 +123,9 @@ impl HolderClient {
         Ok(lease)
     }
 
-    /// Acquires one or more locks with any terms, and calls `on_queued` with each new queue
-    /// position. The request keeps its position however long it waits. If it has a request id, a
-    /// retry with that id has no second effect.
+    /// Acquires one or more locks with any acquire options, and calls `on_queued` with each new
+    /// queue position. The request keeps its position however long it waits. If it has a request
+    /// id, a retry with that id has no second effect.
     ///
     /// A grant that is already lost when it arrives is requested again, as by
     /// [`LockBuilder::acquire`](crate::LockBuilder::acquire), unless the request has an id.
@@ -166,6 +167,8 @@ impl HolderClient {
             // Nothing cleans up after a timeout, so the next request finds the holder still queued.
             let acquiring = self.client.acquire_all(&request, id_source, &mut on_queued);
             let result = timeout(resend_after, acquiring).await;
+            // After a timeout, the node may still count the old wait toward the quota. `Resend`
+            // makes the next request retry that rejection.
             id_source = if result.is_ok() { IdSource::Application } else { IdSource::Resend };
             match result {
                 Ok(Ok((granted, trust))) => {

@@ -61,6 +61,7 @@ impl Client {
         let tick_request = WithTerms { request: request.clone(), terms: options };
 
         // Fail at once on a cluster that is too old, instead of retrying until it is upgraded.
+        // A tick never queues, so the callback for queue positions is empty.
         let mut result = self.without_upgrade_wait().acquire_locks(tick_request, |_| {}).await;
 
         // An older cluster has no ticks. A minimum hold time keeps the other starts out instead.
@@ -68,7 +69,8 @@ impl Client {
         if is_legacy {
             let options = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
 
-            // `acquire_locks` cannot tell that this form starts a job, and would clean it up.
+            // `acquire_locks` cannot tell that this form starts a job, and would release its grant
+            // after a cancellation. `acquire_all` releases nothing.
             let id_source = IdSource::of(&mut request.request_id);
             let legacy_request = WithTerms { request, terms: options };
             result = self.acquire_all(&legacy_request, id_source, |_| {}).await;
@@ -127,7 +129,8 @@ pub fn shortest_hold(every: Duration) -> Duration {
     every / 10 * 9
 }
 
-/// Whether the rejection of a scheduled job means that another client runs or ran the job.
+/// Whether the rejection of a tick, one scheduled run of a job, means that another client runs or
+/// ran the job.
 ///
 /// `is_legacy` says that the request had a minimum hold time instead of [`Terms::once`]. Nodes that
 /// need this form do not mark scheduled runs, so any holder without a name is taken for one.

@@ -200,8 +200,8 @@ impl Client {
 
         let mut hedge_config =
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
-        // An acquire retries a rate rejection until its wait ends. A local request needs no leader,
-        // so its response or silence says nothing about the quorum.
+        // An acquire retries a rate rejection until its wait ends. A local request, such as
+        // `/livez`, needs no leader, so its response or silence says nothing about the quorum.
         hedge_config.wait_ends_at = request.wait_ends_at;
         hedge_config.is_local = request.is_local();
         // Renewals, releases and failure reports are also resent to every node at an interval.
@@ -209,6 +209,7 @@ impl Client {
             hedge_config.resend_interval = Some(self.resend_interval);
         }
 
+        // `copies` tells the cleanup of a cancelled acquire whether a copy may still take effect.
         let mut attempt_log = AttemptLog::reporting_to(&self.copies);
         let (_node, response) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
             self.attempt_request(request, context)
@@ -217,7 +218,8 @@ impl Client {
         Ok((response, attempt_log.is_ambiguous))
     }
 
-    /// Sends a request to one node, on its multiplexed connection if possible.
+    /// Sends a request to one node, on its multiplexed connection if possible. Otherwise it waits
+    /// until the limit on connections allows a dedicated one.
     pub(crate) async fn attempt_request(
         &self,
         request: &ApiRequest<'_>,
@@ -284,7 +286,8 @@ impl Client {
         }
 
         // The connection exists only after several requests were in flight at once, and it can
-        // close at any time. In both cases nothing was sent.
+        // close at any time. In both cases nothing was sent. With `waits_briefly`, an acquire waits
+        // for its lock on this connection, for as long as the node allows.
         let connection = self.nodes.multiplexed_connection(node)?;
         let response = connection.send(
             &request.method,
@@ -316,6 +319,7 @@ impl Client {
         if !context.is_hedged
             && let Some(mut pooled) = self.nodes.take_from_pool(context.node, purpose)
         {
+            // If this connection stalls or breaks, later requests to the node use new ones.
             let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
             let sending = pooled.send(request.head(), &request.body, &context.send_state);
             match stall_guard.watch(sending).await {
@@ -325,6 +329,8 @@ impl Client {
             }
         }
 
+        // A new connection gets more time before a second attempt at this node. Each attempt in
+        // flight makes `open` skip one of the addresses to which the host name resolves.
         context.send_state.record_new_connection();
         let mut connection =
             self.nodes.open(context.node, context.attempts_in_flight, purpose).await?;
@@ -386,8 +392,8 @@ impl Client {
             let (node, mut connection) =
                 self.live_connection(request.lane, deadline, &mut attempt_log).await?;
             let error = match self.attempt_on(&mut connection, request, deadline).await {
-                // The change that keeps the cluster busy can be this request's earlier attempt, so
-                // the rejection does not show that nothing was applied.
+                // Another membership change is in progress. It can be this request's earlier
+                // attempt, so the rejection does not show that nothing was applied.
                 Ok(response) if attempt_log.is_ambiguous && is_members_busy(&response) => {
                     AttemptError::Busy(response)
                 }

@@ -225,7 +225,8 @@ impl HttpConnection {
             }
         })?;
 
-        // An accepted JWT is the one to fall back to if the cluster rejects a later one.
+        // Tell the client's credentials that this token was accepted. They fall back to the last
+        // accepted JWT if the cluster rejects a later one.
         if needs_authentication
             && response.status().is_success()
             && let Some(report) = self.acceptance.take()

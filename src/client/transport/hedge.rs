@@ -459,14 +459,16 @@ impl<F> HedgedCall<'_, F> {
             return;
         }
 
-        // Every node would expose the access token or has rejected the certificate.
+        // No node is usable: each has rejected the client's certificate, or would receive the
+        // access token without TLS.
         let Some(node) = self.choose_node() else {
             self.next_attempt_at = None;
             return;
         };
 
-        // A second attempt at the same node replaces a connection that was silently dropped. That
-        // is unlikely for a new connection, so such an attempt gets more time.
+        // A second attempt at the same node is meant to replace a connection that was silently
+        // dropped. That is unlikely if the first attempt has a new connection, so the first attempt
+        // then gets more time.
         if let [only_attempt] = self.in_flight.as_slice()
             && only_attempt.node == node
             && only_attempt.send_state.has_new_connection()
@@ -579,7 +581,8 @@ impl<F> HedgedCall<'_, F> {
                 // Later requests try this node first, unless another node is the known leader.
                 self.winner = Some(node);
                 self.nodes.promote(node);
-                // A response disproves a lost quorum, unless the node gave it without a leader.
+                // A response clears the evidence of a lost quorum, unless the request is one that a
+                // node serves without the leader (`is_local`).
                 if !self.config.is_local {
                     self.nodes.quorum_hint.clear();
                 }
@@ -722,13 +725,14 @@ impl<F> Drop for HedgedCall<'_, F> {
     /// Demotes the nodes that did not respond, so that later requests start elsewhere. A node that
     /// had very little time keeps its rank, unless this happens repeatedly.
     fn drop(&mut self) {
-        // Dropping an attempt does not recall the request that it has sent.
+        // Dropping an attempt does not recall the request that it has sent, so the outcome of a
+        // write becomes ambiguous.
         if self.in_flight.iter().any(|attempt| attempt.send_state.was_sent()) {
             self.record_unanswered_copy();
         }
 
         for attempt in &self.in_flight {
-            // The node has responded on another connection.
+            // This node's response on another connection is the result of the call.
             if self.winner == Some(attempt.node) {
                 continue;
             }

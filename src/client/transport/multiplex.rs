@@ -128,7 +128,8 @@ impl Drop for MultiplexedConnection {
 
 impl MultiplexedConnection {
     /// Connects, and upgrades the connection so that it carries many requests at once. Returns
-    /// `None` if the node is unreachable or rejects the upgrade.
+    /// `None` if the node is unreachable or rejects the upgrade. `address_offset` selects among the
+    /// addresses of the endpoint's host name.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         address_offset: usize,
@@ -185,8 +186,9 @@ impl MultiplexedConnection {
         state.append(&[method.as_str(), " ", path, " HTTP/1.1\r\n"]);
         state.append(&["content-length: ", itoa::Buffer::new().format(body.len()), "\r\n"]);
 
-        // A node lets only a numbered request wait, because the wait of an ordered request would
-        // delay all later responses. `last_number` is `None` if the node does not support numbers.
+        // A node responds in order, except to requests with a number. It lets only those wait,
+        // because any other wait would delay all later responses. `last_number` is `None` if the
+        // node does not support numbers.
         if waits_briefly && let Some(last_number) = state.last_number {
             let number = (last_number + 1) % CALL_NUMBER_MODULUS;
             state.append(&[CALL_NUMBER_HEADER, ": ", itoa::Buffer::new().format(number), "\r\n"]);
@@ -300,8 +302,8 @@ async fn read_responses(
     }
 }
 
-/// Removes the next response from `input`, and returns it with its number, if any. Returns `None`
-/// and leaves `input` unchanged if the response has not arrived completely.
+/// Removes the next response from `input`, and returns it with the number of its request, if it has
+/// that header. Returns `None` and leaves `input` unchanged if the response is incomplete.
 fn parse_response(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, RawResponse)>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut head = httparse::Response::new(&mut headers);

@@ -122,6 +122,7 @@ impl Nodes {
         };
 
         // The random phase spreads the lease renewals of different clients over time.
+        // It is used modulo the renewal interval, so the bound only has to be large.
         let random_ms = with_host(|host| host.random_u128()) % (1 << 32);
         let renewal_phase = Duration::from_millis(u64::try_from(random_ms).unwrap_or_default());
 

@@ -104,7 +104,8 @@ impl Plan {
         let reason = metadata.remove("reason");
         let holder = metadata.get(HOLDER_KEY).cloned();
 
-        // The caller sets the state, any problem, the recurrence and `own` afterwards.
+        // The caller sets the state, any problem, the recurrence and `own` (whether the requesting
+        // identity scheduled the freeze) afterwards.
         let state = PlanState::default();
         let problem = None;
         Self {

@@ -125,6 +125,7 @@ pub(super) fn resource_table(
         rows.push([
             plain(label),
             (style_of(usage), amount(label, usage.used)),
+            // The table omits a column whose cells are all empty. The dash keeps this one.
             plain(quota.as_deref().unwrap_or("-")),
             plain(available.unwrap_or_default()),
             plain(limit.unwrap_or_default()),

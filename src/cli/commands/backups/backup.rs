@@ -131,10 +131,11 @@ pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(),
 /// cannot otherwise verify that its state is complete.
 async fn request_backup(client: &Client) -> Result<Download, CliError> {
     let mut progress = Progress::start();
+    // The previous count shows whether the node makes progress in writing its state.
     let mut reported_rows = None;
     let response = client
-        .backup_observed(|address: &str, rows: u64| {
-            progress.report(|| describe_wait(address, rows, reported_rows.replace(rows)));
+        .backup_observed(|address: &str, rows_left: u64| {
+            progress.report(|| describe_wait(address, rows_left, reported_rows.replace(rows_left)));
         })
         .await;
     let error = match response {

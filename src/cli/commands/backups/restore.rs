@@ -334,8 +334,7 @@ fn describe_restore(
     let path = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let dir = path.display();
 
-    // `--beside` names backups of other members. The text also has the operator check the date,
-    // because the lower bound of the new fencing tokens is derived from the clock.
+    // The count is present only with `--beside`, which names backups of other members.
     let closed_locks = match report.closed_locks {
         Some(count) => format!(
             "{count} locks cannot be acquired until their TTL expires, because they are held only \
@@ -343,6 +342,7 @@ fn describe_restore(
         ),
         None => String::new(),
     };
+    // The date matters because the lower bound of the new fencing tokens is derived from the clock.
     format!(
         "{}restored into {dir}; fencing tokens continue above {token_ceiling}\n\
          the date on this host is {date}; if that is wrong, delete {dir}/restore, set the date and \

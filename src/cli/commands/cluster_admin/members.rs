@@ -111,6 +111,7 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
         MembersCommand::Replace { old, new, within } => {
             let change = retry_change(within, || client.replace_member(old, new)).await?;
             globals.show(&change, describe_change);
+            // A restore bootstraps from `members`, where only the lowest ID can seed the cluster.
             note(&format!(
                 "if node {old} had the lowest ID, or node {new} has another address, update \
                  `members` on all nodes and `node_id` on node {new}, or a restore would wait for \
@@ -161,7 +162,8 @@ async fn members_from_leader(
     }
 
     // The leader may be reachable from here at a different address than the one it advertises, so
-    // all endpoints are queried too. A gateway must not be bypassed.
+    // all endpoints are queried too. An endpoint with a path prefix is a gateway, which must not be
+    // bypassed by contacting the advertised address.
     let mut addresses = globals.addresses();
     let MemberList { members, leader_id, .. } = &first_response;
     if !globals.has_gateway()

@@ -119,6 +119,7 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
         failures.into_iter().map(|(address, error)| Unreachable::new(address, &error)).collect();
     unreachable.extend(silent);
     let feature_level = level_of(globals, &cluster).await;
+    // `behaviour` and `stoppages` are the released names in the JSON output.
     let status = Status { cluster, unreachable, behaviour: feature_level, stoppages: alarms };
     globals.draw(&status, terminal_text, text);
 
@@ -375,6 +376,7 @@ fn text(status: &Status) -> String {
     if let Some(pin_notice) = status.behaviour.as_ref().and_then(held) {
         text += &pin_notice;
     }
+    // `stoppages` are the alarms that block all grants. An older node does not report them.
     for alarm in status.stoppages.iter().flatten() {
         let _ = writeln!(text, "NO GRANTS: {}", alarm.detail);
     }

@@ -63,6 +63,7 @@ pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(),
     let only_frozen = matches.subcommand_name() == Some("thaw");
     let names = fetch_names(&globals.client(), typed, only_frozen).await;
     for name in choices(&names, typed) {
+        // Only bash passes `--bash`, with the typed text that it will replace.
         let Some(replaced) = &args.bash else {
             print(&format!("{name}\n"));
             continue;

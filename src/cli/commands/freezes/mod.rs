@@ -183,6 +183,7 @@ async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
 
     // The creator of a freeze edits it through its lease, which needs no `force` permission.
     let client = globals.client();
+    // clap requires the name, except with --apply.
     let name = args.name.unwrap_or_default();
     let own_lease_id = match &args.holder {
         Some(holder) => Some(find_lease_id(&client, holder, &name).await?),
@@ -197,7 +198,8 @@ async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
         return Ok(());
     }
 
-    // Everybody else identifies the freeze by its name.
+    // Everybody else identifies the freeze by its name, and by its fencing token if several have
+    // that name.
     let mut request = EditFreezeRequest::default();
     request.name = name;
     request.token = args.change.token;

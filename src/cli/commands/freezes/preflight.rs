@@ -51,7 +51,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Fails with a list of the scopes for which the caller lacks the `acquire` permission.
+/// Fails with a list of the scopes for which the caller lacks the `acquire` permission. A scope is
+/// the named holder of a freeze, and the lock or prefix that it covers.
 fn check_permissions(caller: &WhoAmI, scopes: &[(&String, &String)]) -> Result<(), CliError> {
     // Without access control there is no identity, and everything is allowed.
     let Some(identity) = &caller.name else { return Ok(()) };

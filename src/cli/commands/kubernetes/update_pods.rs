@@ -115,8 +115,8 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
     let stateful_set = api.get(&set_path).await?;
 
     // Counting pods says nothing about the quorum while the pods differ from the voters. A join
-    // secret shows that a ready pod may not vote yet, and the volume of a removed pod that its node
-    // may still vote. "Not found" is therefore the good case.
+    // secret shows that a ready pod may not vote yet. The volume of a removed pod shows that its
+    // node may still vote. "Not found" is therefore the good case.
     for (object_path, remedy) in signs_of_membership_change(&stateful_set) {
         match api.get(&format!("{namespace_path}/{object_path}")).await {
             Ok(_) => return Ok(UpdateStep::Wait(remedy)),

@@ -115,9 +115,9 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     // own leases. It joins the holder's locks instead of making them persistent. `--held` and
     // `--background` work only with a named holder, so they show that the script knows the name.
     let holder_name = args.lease.holder()?;
-    let is_inherited = args.lease.holder.explicit_name.is_none();
+    let has_explicit_name = args.lease.holder.explicit_name.is_some();
     let needs_name = args.held || args.background;
-    let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
+    let only_joins = !has_explicit_name && !needs_name && !enclosing_leases().is_empty();
     if !only_joins && let Some(name) = &holder_name {
         return acquire_persistent(globals, &client, args, name).await;
     }
@@ -129,8 +129,8 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
     let is_persistent = false;
     let request = args.into_request(is_persistent)?;
-    // A name that is left here is an inherited one. `None` means that there is no grant to join,
-    // and the locks are then acquired without the name.
+    // A name that is left here is an inherited one. To join is to share the holder's grant. `None`
+    // means that it has none, and the locks are then acquired without the name.
     let joined = match holder_name {
         Some(name) => join(globals, &client, name, request.clone()).await?,
         None => None,
@@ -138,7 +138,8 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     let leases = match joined {
         Some(leases) => leases,
         None => {
-            legacy_builds::with_fallback(&client, &request, async |sender, request, _| {
+            // If the cluster is too old for build pipelines, the request is resent without one.
+            legacy_builds::with_fallback(&client, &request, async |sender, request, _form| {
                 acquire_leases(globals, sender, request.clone()).await
             })
             .await?
@@ -166,7 +167,8 @@ async fn acquire_persistent(
 
     let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));
     // A cluster at an older feature level rejects the newer request fields. The closure then runs
-    // again, and sends the legacy form.
+    // again, and sends the legacy form. `sender` is `client`, except that the first attempt does
+    // not wait for the cluster to be upgraded.
     legacy_builds::with_fallback(client, &request, async |sender, request, form| {
         let holder = sender.holder(name);
         let request = match form {
@@ -180,7 +182,8 @@ async fn acquire_persistent(
 }
 
 /// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has
-/// none of them: the leases must then outlive the pipeline, so they are acquired without its name.
+/// none of them: the caller then acquires them without the holder name, so that they do not end
+/// with the holder.
 async fn join(
     globals: &GlobalArgs,
     client: &Client,
@@ -217,7 +220,8 @@ async fn join(
         }
 
         // A parallel command shares the grant, or may do so if the check has failed. The leases are
-        // given back, so that the caller can queue without the name.
+        // released, so that the caller can queue without the name. If a release fails, the command
+        // fails, and the remaining leases expire after their TTL.
         for lease in &leases {
             client.release(&lease.lease_id).await?;
         }
@@ -238,9 +242,9 @@ async fn acquire_leases(
     let has_new_id = request.request_id.is_none();
     request.request_id.get_or_insert_with(request_id);
 
-    // With a session, the server defaults to the session's owner.
     let may_wait = request.wait_ms > Some(0);
     let mut owner_flag = String::new();
+    // With a session, the server defaults to the session's owner.
     if request.owner.is_none() && request.session_id.is_none() {
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
@@ -268,13 +272,13 @@ async fn acquire_leases(
             never = keep_alive(client, session_id) => match never {},
         };
 
-        // Only a grant that cannot be used gets past the `match`. A late grant is one that was
-        // already lost when it arrived. It is requested again under a new id, which must not
-        // replace an id that the user has chosen (`!has_new_id`).
         let retry_flags = format!(
             "--request-id {}{owner_flag}",
             request.request_id.as_deref().unwrap_or_default()
         );
+        // Only a grant that cannot be used gets past the `match`. A late grant is one that was
+        // already lost when it arrived. It is requested again under a new id, which must not
+        // replace an id that the user has chosen (`!has_new_id`).
         let (unused_leases, error) = match wait_end {
             WaitEnd::Granted(leases, trust) => {
                 // `trust` is the local deadline of the grant, which nothing will renew after this
@@ -296,8 +300,8 @@ async fn acquire_leases(
                 return Err(with_retry_advice(failure.error, &retry_flags));
             }
             WaitEnd::Failed(failure) => {
-                // The delay of a discarded grant may be what blocks this attempt, so the error must
-                // not suggest that another client has the lock.
+                // The lock-delay or minimum hold time of a discarded grant may block this attempt,
+                // so the error must not suggest that another client has the lock.
                 let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
                 return Err(late_grant.map_or_else(|| request.to_error(failure), CliError::from));
             }

@@ -161,7 +161,7 @@ fn describe_without_revocation(
         return "no matching holder to release; nothing changed".to_owned();
     };
 
-    // Only a comparison of the two states shows the effect.
+    // Only a comparison of the two states shows the effect. A state is missing if its read failed.
     let (Some(before), Some(after)) = (before, after) else {
         return "--lock-delay may have replaced a running lock-delay or minimum hold time, and no \
                 holder was revoked; check with `oarlock inspect`"

@@ -55,8 +55,9 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
         return Err(CliError::usage("specify who receives the lock: --owner, --as or --session"));
     }
 
-    // A named holder keeps the lease as a persistent one, which affects its TTL. The request id is
-    // generated here, so that the error after a lost response can show it to the user.
+    // For a named holder, the TTL has another limit, and its default is left to the server. The
+    // request id is generated here, so that the error after a lost response can show it to the
+    // user.
     let mut request = args.lease.to_request(holder.is_some())?;
     request.owner = args.owner;
     request.holder = holder;
@@ -64,7 +65,7 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
 
     // A cluster below feature level 7 rejects the newer request fields. The closure then runs
     // again, and sends the legacy form.
-    let (lease, _) = legacy::with_fallback(&globals.client(), async |sender, form| {
+    let (lease, _deadline) = legacy::with_fallback(&globals.client(), async |sender, form| {
         let request = match form {
             RequestForm::Current => request.clone(),
             RequestForm::Legacy => legacy::downgrade_hand_over(sender, &request).await?,

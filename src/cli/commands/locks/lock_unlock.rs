@@ -116,7 +116,8 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
         takes_over_now: args.now,
         ..LockRequest::default()
     };
-    request.set_caller(&Caller::new(globals, None, Some(holder.name().to_owned())));
+    let explicit_owner = None;
+    request.set_caller(&Caller::new(globals, explicit_owner, Some(holder.name().to_owned())));
 
     // Without `--as`, `oarlock unlock` derives the same name as this command.
     let as_flag = match &args.holder.explicit_name {

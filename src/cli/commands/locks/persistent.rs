@@ -23,8 +23,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Acquires the locks or queues in the background, and prints the result. `describe` formats one
 /// lease, and `undo_advice` says how to release the locks, for the message after a signal.
 ///
-/// A failure or a signal releases no lock that a client has received, because it may belong to
-/// another job with the same name.
+/// A signal ends only the abandoned wait. Neither it nor a failure releases a lock that was
+/// delivered to a client, because another job of the same named holder may rely on it.
 pub(super) async fn acquire(
     globals: &GlobalArgs,
     holder: &HolderClient,

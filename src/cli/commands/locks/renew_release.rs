@@ -125,6 +125,7 @@ async fn not_a_lease_id(client: &Client, name: &str, for_reservation: &str) -> C
 
 /// Explains what to pass instead of a lock name. The commands that take a name have no effect on a
 /// lock from a plain `oarlock acquire`, so they are suggested only if the lock may be another kind.
+/// `for_reservation` is the command to suggest for a lock that `oarlock lock` has reserved.
 async fn advice_for_lock_name(client: &Client, name: &str, for_reservation: &str) -> String {
     let by_lease_id = "pass the lease ID that `oarlock acquire` printed (32 hexadecimal digits)";
     let if_lost = "If the lease ID is lost, wait for the TTL or use";
@@ -180,7 +181,8 @@ pub(crate) async fn renew(globals: &GlobalArgs, args: RenewArgs) -> Result<(), C
             globals.show(&holder, describe_renewed);
         }
         Subject::Lock(name) => {
-            // A lock name without a holder name identifies no lease, so it only gets advice.
+            // A lock name without a holder name identifies no lease, so it only gets advice. If
+            // `oarlock lock` has reserved the lock, the advice is to run that command again.
             let for_reservation = format!("oarlock lock {} --for TIME", quoted(&name));
             return Err(not_a_lease_id(&client, &name, &for_reservation).await);
         }
@@ -304,6 +306,7 @@ pub(super) async fn show_released(
             lock.holders.iter().any(|holder| has_holder_name(&holder.metadata, holder_name))
                 || lock.waiters.iter().any(|waiter| has_holder_name(&waiter.metadata, holder_name));
         if !is_name_in_use {
+            // `keeper` finds the grant that a failed command has left in place.
             text = match keeper(&lock.holders) {
                 Some(_) => format!(
                     "{name} was not released: it is kept after a failure, and a release as \
@@ -324,7 +327,8 @@ pub(super) async fn show_released(
         && let Ok(lock) = client.inspect(name, LINEARIZABLE).await
         && let Some(advice) = release_advice(name, &lock.holders)
     {
-        // The holder's other commands were still running when one of them failed.
+        // `running` counts the holder's commands that have lost the lock through this release. They
+        // were still running when another of its commands failed.
         let _ = writeln!(text, "{name} is still held; {advice}");
     }
 

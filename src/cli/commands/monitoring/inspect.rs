@@ -85,8 +85,8 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
 /// the cause `lock-delay` for both of the last two. A lock-delay is a period after the end of a
 /// grant in which the lock is not granted again.
 fn state_lines(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
-    // Without a freeze, that cause is unambiguous. A lock in lock-delay has no holders, but must
-    // not be shown as free.
+    // Without a freeze, `Cause::LockDelay` is unambiguous. A lock in lock-delay has no holders, but
+    // must not be shown as free.
     let lock = &inspected.lock;
     if inspected.freezes.is_empty() {
         let line = match &lock.why {

@@ -84,7 +84,8 @@ struct MultiLockReport {
 impl WhyArgs {
     /// Returns the request that `oarlock run` would send with these flags.
     fn into_request(self, globals: &GlobalArgs) -> Result<LockRequest, CliError> {
-        let caller = Caller::new(globals, None, self.holder.name()?);
+        let explicit_owner = None;
+        let caller = Caller::new(globals, explicit_owner, self.holder.name()?);
         // As in `oarlock run`, a holder name from `--as` joins any grant of that holder. One
         // inherited from `OARLOCK_AS` joins only a lock that the holder keeps, or that an enclosing
         // run holds.
@@ -122,7 +123,8 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
     let mut metadata = Vec::new();
     ci_build::complete(names, mode.mode(), None, options, &mut metadata)?;
     let mut request = args.into_request(globals)?;
-    // A dry run sends no metadata, but `legacy_builds` reads the build from it.
+    // A dry run sends no metadata, but the fallback for older clusters (`legacy_builds`) reads the
+    // build from it.
     request.metadata.extend(metadata);
 
     // With `--any`, the locks are a pool of which some are needed. Any other request needs all.
@@ -142,8 +144,8 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
         results.push(dry_run(&client, name, &request).await?);
     }
 
-    // The additions are for people, and JSON keeps the server's texts. If one of their requests
-    // fails, the text stays as it is.
+    // Local times and advice are for people, so JSON keeps the server's texts. They need further
+    // requests; if one fails, the text stays as it is.
     for result in &mut results {
         if globals.screen().is_some() {
             use_local_times(&client, result).await;

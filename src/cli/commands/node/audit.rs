@@ -54,7 +54,8 @@ fn read_error(path: &Path, error: &io::Error) -> CliError {
 /// Opens the listed files and their rotated predecessors. All are opened up front, because a
 /// running node may rename or delete them.
 fn open_chain(arguments: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, CliError> {
-    // A glob such as `audit.log*` also matches the node's rotation directory and `.last` file.
+    // A glob such as `audit.log*` also matches the node's rotation directory and its `.last` file,
+    // which is only a copy of the last line.
     let auxiliary_paths: Vec<PathBuf> = arguments
         .iter()
         .flat_map(|path| [folder_of(path), path.with_added_extension("last")])
@@ -87,8 +88,9 @@ fn open_chain(arguments: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, CliError> {
         }
     }
 
-    // Both the node and logrotate may have rotated files, so sort them by line number. A file
-    // without a readable first line goes last. If no file was added, the user's order stands.
+    // Both the node and logrotate may have rotated files, so sort them by the `line` field of their
+    // first record, which counts across files. A file without a readable first line goes last. If
+    // no file was added, the user's order stands.
     let has_rotated_files = files.len() > listed_paths.len();
     if has_rotated_files {
         files.sort_by_cached_key(|(_, file)| first_line_number(file).unwrap_or(u64::MAX));
@@ -146,7 +148,9 @@ pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), Cl
         if summary.first_line == 0 {
             summary.first_line = verified.first_line;
         }
+        // A gap is a valid line that reports missing records, so it does not break the chain.
         summary.gaps += verified.gaps;
+        // Nor does a line that belongs to another cluster than the line before.
         summary.changes_of_cluster += verified.changes_of_cluster;
         previous_head = Some(verified.head);
     }

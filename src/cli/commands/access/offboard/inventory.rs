@@ -188,9 +188,11 @@ async fn clear_lock(
         // One force release revokes a limited number of grants.
         let mut remaining_holders = lock.holder_count;
         loop {
-            // No token selects all holders. Without a lock-delay in the request, the lock stays
-            // closed for as long as they may be working.
-            let released = client.force_release(&lock.lock, None, reason, None).await?.released;
+            // Omitting the token selects all holders. Without a lock-delay in the request, the lock
+            // stays closed for as long as they may be working.
+            let (token, delay_ms) = (None, None);
+            let response = client.force_release(&lock.lock, token, reason, delay_ms).await?;
+            let released = response.released;
             remaining_holders = remaining_holders.saturating_sub(released.len() as u64);
 
             // Nothing is released if the other holders have left by themselves.

@@ -135,6 +135,7 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     } else {
         "everything was removed, except for records that expire by themselves"
     };
+    // The report is already on stdout, so no JSON error is added to it.
     Err(CliError::rejected(message).with_result())
 }
 

@@ -98,8 +98,9 @@ impl Items {
     /// Adds the records that are left to expire. The API does not show tick records, but they are
     /// the only other reason for which an unused lock is listed.
     pub(super) fn add_expiring(&mut self, inventory: &Inventory) {
-        // The freeze of a running command is not lifted, because it protects that command's work. A
-        // blocked freeze has the same name, and a request by name would lift both.
+        // The freeze of a running command is not lifted, because it protects that command's work.
+        // Other freezes of the same name (`blocked_freezes`) stay too, because a request by name
+        // would lift them all.
         for freeze in &inventory.running_freezes {
             self.add(ItemKind::RunningFreezes, &freeze.name, 1);
         }
@@ -116,8 +117,9 @@ impl Items {
                 self.add(ItemKind::LockDelays, &lock.lock, 1);
             }
 
-            // A tick is one scheduled run of a job. A closed lock is in a lock-delay or a minimum
-            // hold time, which also explains why it is listed.
+            // The record of a tick (a scheduled run of a job) is inferred only if nothing else
+            // explains why the lock is listed: a build number, a use, or being closed for a
+            // lock-delay or a minimum hold time.
             let is_used = lock.held || lock.queue_length > 0 || lock.value.is_some();
             if inspected.newest_build.is_some() {
                 self.add(ItemKind::BuildNumbers, &lock.lock, 1);
@@ -200,7 +202,8 @@ pub(super) fn text(report: &OffboardReport) -> String {
         let _ = writeln!(text, "  {name}: {}", permissions.join(" "));
     }
 
-    if removed.0.contains_key(&ItemKind::HeldLocks) {
+    let removes_held_locks = removed.0.contains_key(&ItemKind::HeldLocks);
+    if removes_held_locks {
         text += "Running jobs lose these locks, even those of identities that are not revoked.\n\
                  Each lock then stays unavailable for the rest of its TTL, or for its lock-delay.\n\
                  A lock with neither, such as a Terraform lock, becomes free at once.\n";

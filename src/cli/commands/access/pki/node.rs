@@ -252,6 +252,7 @@ fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliE
         for member in members.extract_if(.., |member| is_loopback(&member.host)) {
             let stale_file = node_file(dir, member.id, "toml");
             // The node's file from an earlier run would describe a cluster without the other nodes.
+            // Only its removal causes a warning, so that later runs do not repeat that.
             if stale_file.exists() {
                 fs::remove_file(&stale_file).map_err(io_error_at(&stale_file))?;
                 warn(&format!("node {} is left out, because its host is on loopback", member.id));

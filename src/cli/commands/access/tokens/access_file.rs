@@ -98,8 +98,10 @@ impl Parser<'_> {
         for (section, content) in root {
             match (section.get_ref().as_ref(), content.get_ref().as_table()) {
                 ("defaults", Some(table)) => {
+                    // The error for an unknown key lists these. `[defaults]` has only quotas.
+                    let other_keys = "";
                     for (key, value) in table {
-                        self.quota(key, value, &mut defaults, "");
+                        self.quota(key, value, &mut defaults, other_keys);
                     }
                 }
                 ("identity", Some(table)) => identity_entries.extend(table),
@@ -251,7 +253,8 @@ impl Parser<'_> {
             return identity;
         };
 
-        // `Some(None)` revokes the JWT credential that an earlier version of the file has defined.
+        // Without JWT keys in the table, this is `Some(None)`, which revokes a JWT credential that
+        // an earlier version of the file has defined.
         identity.jwt = Some(self.jwt(key, table));
 
         for (field, value) in table {

@@ -28,9 +28,11 @@ pub(crate) async fn submit(
     dry_run: bool,
 ) -> Result<AccessChanges, CliError> {
     // Even a real run starts with a dry run, so that an invalid request changes nothing.
-    let planned_changes = send(&Client::new(options.clone()), &mut issuers, &mut request, true)
-        .await
-        .map_err(|error| dry_run_error(error, &request))?;
+    let only_check = true;
+    let planned_changes =
+        send(&Client::new(options.clone()), &mut issuers, &mut request, only_check)
+            .await
+            .map_err(|error| dry_run_error(error, &request))?;
     if dry_run {
         return Ok(planned_changes);
     }
@@ -48,6 +50,7 @@ pub(crate) async fn submit(
 }
 
 /// Sends one request for each issuer, and then one for all identities, which may refer to them.
+/// Sets `dry_run` and `planned_issuers` in place, so that the caller can reuse the requests.
 async fn send(
     client: &Client,
     issuers: &mut [IssuerRequest],

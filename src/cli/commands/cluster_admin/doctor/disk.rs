@@ -104,8 +104,8 @@ fn check_free_space(free_bytes: u64, has_reserve: bool, config: &Config) -> Find
     // A node sets `reserve_bytes` aside in a reserve file, and grants locks only while the same
     // amount is free. Unless that file exists already (`has_reserve`), both must still fit.
     let required_bytes = config.reserve_bytes.saturating_mul(if has_reserve { 1 } else { 2 });
-    // The recommendation leaves room for snapshots and the log, of which a node preallocates two
-    // segments.
+    // The recommendation is a rough margin for snapshots and the log. Even an empty log takes two
+    // preallocated segments.
     let recommended_bytes =
         config.reserve_bytes.saturating_mul(4).saturating_add(config.log_segment_bytes * 4);
 
@@ -153,7 +153,8 @@ fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
         );
     }
 
-    // The data directory does not exist yet. The service user need not be able to create this one.
+    // The data directory does not exist yet. systemd creates `STATE_DIRECTORY`, so the service user
+    // needs no permission for that.
     if data_dir == Path::new(STATE_DIRECTORY) && error.kind() == io::ErrorKind::PermissionDenied {
         return warn(
             format!("not checked: systemd creates {STATE_DIRECTORY} only at the first start"),

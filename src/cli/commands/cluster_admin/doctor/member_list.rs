@@ -31,7 +31,8 @@ pub(super) async fn examine(
     let node_config = config.clone();
     let task = tokio::task::spawn_blocking(move || oarlock_node::is_first_start(&node_config));
     // An empty data directory means either a new cluster or a lost disk.
-    if let Ok(Ok(Ok(true))) = timeout(DISK_DEADLINE, task).await {
+    let is_first_start = matches!(timeout(DISK_DEADLINE, task).await, Ok(Ok(Ok(true))));
+    if is_first_start {
         return lost_disk(config).await;
     }
 
@@ -88,8 +89,8 @@ async fn fetch_members(
     Ok(status.members)
 }
 
-/// Compares the peer addresses, by which a restore finds the nodes. Only the lowest id matters,
-/// because `oarlock restore` expects to run on that node.
+/// Compares the peer addresses, by which a restore finds the nodes. Of the listed ids, only the
+/// lowest must belong to a member, because `oarlock restore` expects to run on that node.
 fn compare(config: &Config, members: &[Member]) -> Finding {
     let listed: BTreeSet<_> = config.members.iter().map(|member| &member.peer_address).collect();
     let actual: BTreeSet<_> = members.iter().map(|member| &member.peer_address).collect();

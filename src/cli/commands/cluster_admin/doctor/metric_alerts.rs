@@ -44,7 +44,7 @@ pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Chec
 }
 
 /// Checks the limits, quotas, credentials and certificates. `nodes` has only the nodes that report
-/// these metrics.
+/// these metrics. `usage` is the usage by identity, if any node reports it.
 fn examine_metrics(nodes: &[NodeMetrics<'_>], usage: Option<&Usage>) -> Vec<Check> {
     if nodes.is_empty() {
         let finding = warn(
@@ -61,6 +61,7 @@ fn examine_metrics(nodes: &[NodeMetrics<'_>], usage: Option<&Usage>) -> Vec<Chec
     checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
     checks.push(tokens(nodes).named("tokens"));
     checks.extend(issuers(nodes).map(|finding| finding.named("issuers")));
+    // A credential is open if strangers can obtain a JWT that it accepts.
     checks.extend(open_credentials(nodes).map(|finding| finding.named("credentials")));
     checks.extend(node_certificates(nodes).map(|finding| finding.named("certificates")));
     checks.extend(client_certificates(nodes).map(|finding| finding.named("client certs")));

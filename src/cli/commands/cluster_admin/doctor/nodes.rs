@@ -119,6 +119,7 @@ fn snapshots(reports: &[NodeReport]) -> Finding {
 fn builds(reports: &[NodeReport]) -> Finding {
     let mut nodes_by_build: BTreeMap<String, BTreeSet<u64>> = BTreeMap::new();
     for report in reports {
+        // A node whose id or release could not be read is left out of the comparison.
         if let Ok(view) = &report.cluster
             && let Some(build) = build_labels(&report.metrics)
         {

@@ -24,7 +24,8 @@ pub(super) fn reachable(reports: &[NodeReport]) -> Finding {
     let summary = describe_response_count(reports);
     if failures.is_empty() {
         // Behind a gateway, some members may not have been queried.
-        let finding = unless_incomplete(pass(&summary), reports, |_| true);
+        let any_response_suffices = |_: &NodeReport| true;
+        let finding = unless_incomplete(pass(&summary), reports, any_response_suffices);
         if finding.verdict == Verdict::Pass {
             return finding;
         }
@@ -33,7 +34,8 @@ pub(super) fn reachable(reports: &[NodeReport]) -> Finding {
     }
 
     // An error that has a specific remedy takes precedence. A foreign response, which comes from
-    // something other than a node, is the exception: one must not hide that other nodes are down.
+    // something other than a node, is the exception: it must not hide that other nodes are down.
+    // A finding has one piece of advice, so only the last such error is reported.
     let are_all_foreign = failures.iter().all(|(_, error)| error.is_foreign_response());
     let specific_problem = failures
         .iter()

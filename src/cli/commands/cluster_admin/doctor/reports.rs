@@ -80,6 +80,7 @@ fn unqueried_members(reports: &[NodeReport]) -> Vec<String> {
 /// Returns a failed report for each member at whose address another node responded, such as the
 /// replacement of a lost node. Otherwise, that response would hide that the member is down.
 fn displaced_members(reports: &[NodeReport]) -> Vec<NodeReport> {
+    // The members come from the most current status. There is none if no node has responded.
     let Some(view) = best_view(reports) else { return Vec::new() };
 
     let mut displaced = Vec::new();
@@ -91,6 +92,7 @@ fn displaced_members(reports: &[NodeReport]) -> Vec<NodeReport> {
         if let Some(NodeReport { address, cluster: Ok(other), .. }) = at_address {
             let reason = format!("node {} responds at {address}", other.node_id);
             displaced.push(NodeReport {
+                // The address alone would name the node that responded, and not this member.
                 address: format!("node {} ({reason})", member.id),
                 cluster: Err(ProbeError::Unresponsive(reason)),
                 metrics: String::new(),

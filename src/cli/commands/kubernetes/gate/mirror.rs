@@ -115,7 +115,8 @@ impl NamespaceMirror<'_> {
 
             // This sync also covers the events that arrived while it waited for its permits. It is
             // then no mere poll, and neither is a sync after a failure, which may still owe the
-            // write for an earlier event. A mere poll does not write an unchanged state.
+            // write for an earlier event. Such a sync writes even an unchanged state, to invalidate
+            // the pending patches of other gate instances.
             let has_event = self.namespace.changed.notified().now_or_never().is_some();
             let is_poll = poll_permit.is_some() && !has_event && !last_sync_failed;
             let result = Box::pin(self.sync(is_poll)).await;
@@ -124,8 +125,8 @@ impl NamespaceMirror<'_> {
             self.log_change(&result, &mut logged_summary);
 
             // A first failure is retried without waiting for the next poll. So is a missing
-            // namespace, because the policy rejects deployments to a new namespace until its first
-            // sync. Other lasting failures cause no more load than polls do.
+            // namespace, because the admission policy rejects deployments to a new namespace until
+            // its first sync. Other lasting failures cause no more load than polls do.
             let is_retry_urgent = match &result {
                 Ok(_) => false,
                 Err(error) => !last_sync_failed || error.is_missing_namespace(),
@@ -186,6 +187,7 @@ impl NamespaceMirror<'_> {
     }
 
     /// Copies the state of the locks into the Namespace, and returns that state.
+    /// `is_poll` means that only the timer has triggered this sync, and no lock event or failure.
     async fn sync(&self, is_poll: bool) -> Result<GateState, SyncError> {
         let path = self.namespace.path();
         let mut conflicts = 0;

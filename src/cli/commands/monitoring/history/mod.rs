@@ -92,10 +92,12 @@ fn format_page(page: &History) -> String {
 }
 
 /// Formats the plain text table that scripts parse. It keeps the columns of the first release;
-/// build and reason appear only on a terminal. The verified subject of a workload ends its line.
+/// build and reason appear only on a terminal. If the holder authenticated with a JWT, its verified
+/// subject and run end the line.
 fn format_grants(grants: &[PastGrant]) -> String {
     let mut text = format_row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
     for grant in grants {
+        // For example, `released (failed): REASON`.
         let mut last_column = failure::describe_end(grant);
         if let Some(reason) = failure::end_reason(grant) {
             let _ = write!(last_column, ": {reason}");

@@ -55,7 +55,8 @@ pub(crate) async fn show(
     let locks = if name.ends_with('/') {
         // `/` means all locks. No name starts with a slash, so their prefix is the empty one.
         let prefix = if name == "/" { "" } else { name };
-        client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
+        let cursor = None;
+        client.list_visible(prefix, LOCKS_MAX, cursor).await?.page.locks
     } else {
         vec![client.inspect(name, LINEARIZABLE).await?]
     };
@@ -138,6 +139,7 @@ struct Row<'a> {
 
 impl<'a> Timeline<'a> {
     /// Renders the chart without colours: a heading, the rows of each lock, the axis and a legend.
+    /// `width` must exceed `LABEL_WIDTH`.
     fn draw(&self, name: &str, range_ms_max: u64, width: usize) -> String {
         // The chart ends now. It starts at the earliest span, unless that exceeds the range.
         let mut rows = self.rows();

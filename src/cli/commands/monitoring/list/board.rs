@@ -100,11 +100,13 @@ impl Board {
         };
         let mut freezes = result.ok().and_then(Result::ok);
         // All freezes were requested, because one of a shorter prefix also blocks these locks.
+        // `plans` are the scheduled freezes.
         if let Some(listing) = &mut freezes {
             listing.freezes.retain(|freeze| overlaps(&freeze.name, &args.prefix));
             listing.plans.retain(|plan| overlaps(&plan.name, &args.prefix));
         }
 
+        // Find out whether each delayed lock is in a lock-delay or in a minimum hold time.
         let delays = read_delays(client, &overview).await;
         Ok(Some(Self { overview, freezes, delays, shows_free: args.all }))
     }

@@ -97,7 +97,8 @@ async fn find_contended_locks(client: &Client, prefix: &str) -> Result<Contended
         {
             let contended = overview.locks.into_iter().filter(|entry| entry.lock.queue_length > 0);
             names = contended.map(|entry| entry.lock.lock).collect();
-            // An overview is ordered by the longest wait, and the graph by name.
+            // One page has no more than `LOCKS_MAX` locks. It is ordered by the longest wait, and
+            // the graph by name.
             names.sort_unstable();
             let is_incomplete = overview.queues > names.len() as u64;
             return Ok(ContendedLocks { names, is_incomplete, visible_prefixes });
@@ -174,6 +175,7 @@ fn format_graph(graph: &Graph) -> String {
     for edge in &graph.edges {
         if edge.waits_for != current_lock {
             current_lock = &edge.waits_for;
+            // A lock without holders can have waiters, for example during a freeze.
             let holders = if edge.held_by.is_empty() {
                 format!("no client ({})", edge.obstacle)
             } else {

@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Posts notifications whenever the lock is blocked. Runs concurrently with the wait for the lock,
 /// and returns only on a permanent error. The lock only keeps several instances from posting
 /// duplicates, and those are better than missing notifications. It is blocked if no instance can
-/// acquire it, as during a freeze.
+/// acquire it, as during a freeze. Only the first instance in the queue then posts, and
+/// `instance_id` identifies this one there.
 pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance_id: &str) -> CliError {
     let lock_name = watcher.lock.name;
     let mut is_announced = false;
@@ -105,8 +106,8 @@ async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<InspectedLock> {
     watcher.client.inspect_all(watcher.lock.name, LINEARIZABLE).await.ok()
 }
 
-/// Returns the reason why the lock is blocked, if this instance is the one that has to post in the
-/// meantime.
+/// Returns the reason why no instance can acquire the notifier's lock, if this instance is the one
+/// that has to post notifications without it.
 fn reason_to_post(inspected: &InspectedLock, instance_id: &str) -> Option<String> {
     let lock = &inspected.lock;
     // If the current holder has written a cursor (its position in the event stream) as the value,
@@ -130,6 +131,7 @@ fn reason_to_post(inspected: &InspectedLock, instance_id: &str) -> Option<String
     if first_instance.is_some_and(|first_id| first_id != instance_id) {
         return None;
     }
+    // Even without an explanation from the node, no notifier is known to be posting.
     Some(lock.why.as_ref().map(|why| why.text.clone()).unwrap_or_default())
 }
 

@@ -210,8 +210,8 @@ async fn acquire_lock(
     // get another owner, and lose its place in the queue.
     resolve_owner(client, &mut owner).await;
     retry(|| async {
-        // The metadata lets the instances recognize each other in the queue. If the lock is
-        // blocked, the first of them posts without it.
+        // The metadata lets the instances recognize each other in the queue. If none can acquire
+        // the lock, as during a freeze, the first of them posts without it.
         let request = client
             .lock(lock_name)
             .owner(&owner)

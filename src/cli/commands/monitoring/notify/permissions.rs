@@ -27,7 +27,8 @@ pub(super) async fn choose_lock(
     fingerprint: &str,
 ) -> Result<String, CliError> {
     // A listing names the visible prefixes only if they do not cover the requested one.
-    let listing = client.list_visible(&args.prefix, 1, None).await?;
+    let (limit, cursor) = (1, None);
+    let listing = client.list_visible(&args.prefix, limit, cursor).await?;
     if !listing.only.is_empty() {
         return Err(CliError::usage(PARTIAL_ACCESS));
     }

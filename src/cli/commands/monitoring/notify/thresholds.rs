@@ -131,9 +131,10 @@ impl<'a> ThresholdScan<'a> {
             return;
         }
 
-        // The previous instance has left no counts, only the time of its last scan. The duration at
-        // that time shows how many notifications it has posted. The margin for clock skew errs
-        // towards posting twice. A wait or hold that began after that scan has had none.
+        // After a restart or failover, the previous notifier has left no counts, only the time of
+        // its last scan. The duration at that time shows how many notifications it has posted. The
+        // margin for clock skew errs towards posting twice. A wait or hold that began after that
+        // scan has had none.
         let due_before = if let Some(scanned_at_ms) = self.previous.inherited_scan_at_ms {
             let since_scan_ms = now_ms.saturating_sub(scanned_at_ms).saturating_add(CLOCK_SKEW_MS);
             match duration_ms.checked_sub(since_scan_ms) {

@@ -169,6 +169,7 @@ impl<'a> EventWatcher<'a> {
         // The cursor is saved after the post, so a crash repeats notifications and loses none.
         self.send(&notifications).await;
         if let Some(cursor) = cursor {
+            // Only the revision advances. `None` keeps the time of the last scan.
             cursor.save(watch.revision(), None).await?;
         }
         Ok(())
@@ -215,9 +216,12 @@ impl<'a> EventWatcher<'a> {
         self.send(&[message::of_gap(&self.args.prefix)]).await;
         *watch = self.client.watch(&self.args.prefix, Some(oldest_revision));
 
-        // Move the cursor past the gap, so that a successor does not report it again.
+        // Move the cursor past the gap, so that the next process with this cursor does not report
+        // it again.
         if let Some(cursor) = cursor {
-            cursor.save(Some(oldest_revision.saturating_sub(1)), None).await?;
+            // `None` keeps the stored time of the last scan.
+            let scanned_at_ms = None;
+            cursor.save(Some(oldest_revision.saturating_sub(1)), scanned_at_ms).await?;
         }
         Ok(())
     }

@@ -114,6 +114,7 @@ impl Webhook {
             let backoff = if uses_substitute {
                 BACKOFF_MIN
             } else {
+                // The webhook's response may call for another backoff than the default.
                 error.backoff.unwrap_or(default_backoff)
             };
 
