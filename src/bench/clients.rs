@@ -269,8 +269,8 @@ impl Client {
     }
 
     /// Performs the next step of the mixed workload. Ten steps consist of five uncontended pairs,
-    /// two lease renewals, one session renewal, one read and one contended pair. Each client starts
-    /// at a different offset in this cycle.
+    /// two lease renewals, one session renewal, one read and one contended pair. A pair is an
+    /// acquire and its release. Each client starts at a different offset in this cycle.
     async fn mixed(
         &mut self,
         run: &RunState,
@@ -304,7 +304,8 @@ impl Client {
         self.pair(run, scheduled_at, &name, Duration::ZERO).await
     }
 
-    /// Acquires a lock and releases it. `wait` is zero unless the lock is contended.
+    /// Acquires a lock and releases it, and returns the time of the grant. `wait` is zero unless
+    /// the lock is contended.
     async fn pair(
         &mut self,
         run: &RunState,

@@ -153,7 +153,8 @@ impl Worker {
     }
 }
 
-/// Releases the leases or closes the sessions that [`create`] returned. Counts them in `removed`.
+/// Releases the leases or closes the sessions that [`create`] returned. `removed` counts the
+/// attempts, including failed ones, for the progress display.
 pub(crate) async fn remove(plan: &BenchPlan, ids: Vec<Id>, removed: &Arc<AtomicU64>) {
     let ids = Arc::new(ids);
     let in_sessions = plan.live_in_sessions;

@@ -282,9 +282,11 @@ pub(crate) mod tests {
             stats: &stats,
             elapsed: Duration::from_secs(2),
             operations_by_client: vec![600, 400],
+            // Only a run at a fixed rate can miss operations.
             missed: None,
             before,
             after,
+            // The same samples stand in for those before and after the live locks were created.
             growth: before.nodes.zip(after.nodes),
             live_locks: plan.live_locks,
         };

@@ -63,7 +63,8 @@ pub trait Host: Send + Sync + 'static {
         local: Arc<LocalNode>,
     ) -> BoxFuture<'static, Result<Identity, NodeError>>;
 
-    /// Allocates the disk reserve, unless it exists.
+    /// Allocates the disk reserve, unless it exists. That is a file whose space is freed when the
+    /// disk is full, so that the node can still write its log and a snapshot.
     fn allocate_reserve(&self) -> io::Result<()>;
 
     /// Measures the free disk space, and releases the reserve if the space is low.
@@ -73,7 +74,7 @@ pub trait Host: Send + Sync + 'static {
     fn is_disk_low(&self) -> bool;
 
     /// Returns the connector for outbound peer connections. Fails if peers would never accept a
-    /// connection of a node with this id.
+    /// connection of a node with this id. A node that `is_member` already only logs a warning.
     fn connector(&self, node_id: NodeId, is_member: bool) -> Result<Arc<dyn Connector>, NodeError>;
 
     /// Returns the task that serves inbound peer connections. It is called once.

@@ -62,15 +62,15 @@ impl HttpClient {
         };
         let tls = builder.https_only().enable_http1();
 
-        // The 0 is the number of idle connections that the client keeps.
+        let idle_connections_max = 0;
         let Some(proxy) = Matcher::from_env().intercept(url) else {
-            return Ok(Self::new(tls.wrap_connector(tcp_connector()), 0));
+            return Ok(Self::new(tls.wrap_connector(tcp_connector()), idle_connections_max));
         };
         let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector());
         if let Some(credentials) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
-        Ok(Self::new(tls.wrap_connector(tunnel), 0))
+        Ok(Self::new(tls.wrap_connector(tunnel), idle_connections_max))
     }
 
     /// Builds a client that reuses its connections, for requests that are safe to retry. It trusts

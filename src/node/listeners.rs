@@ -86,6 +86,7 @@ pub(super) struct TlsConfig {
 impl TlsConfig {
     /// Loads the configured certificates, and warns about unprotected listeners.
     pub(super) fn read(config: &Config) -> Result<Self, NodeError> {
+        // `oarlock/1` is the ALPN name of the protocol between nodes.
         let peer_cert_store =
             load_cert_store(peer_files(config), ClientAuth::Required, &[b"oarlock/1"])?;
         let cluster_name = config.cluster_name.as_str().into();
@@ -158,7 +159,8 @@ impl TlsConfig {
         // Without peer TLS, there is no certificate to check.
         let Some(PeerTls { cert_store, cluster_name }) = &self.peers else { return Ok(()) };
 
-        // Only a certificate for another node of this cluster is reported here.
+        // Only a certificate for another node of this cluster is reported here. If it names no node
+        // of this cluster, the peers' TLS handshake and `oarlock doctor` report that.
         let chain = cert_store.chain();
         let certified_id = chain.first().and_then(|leaf| name::node_in(leaf, cluster_name));
         let other_id = match certified_id {
@@ -244,7 +246,8 @@ pub(super) async fn serve_clients(
     Backend { service, replicator, metrics, traces, wall_clock }: Backend<'_>,
     stop: &CancellationToken,
 ) {
-    // The service does not know the connection limits, so they are added for each scrape.
+    // The service does not know the connection limits, so each scrape adds their utilization to
+    // that of the other limits (`fills`).
     let metrics = Arc::clone(metrics);
     let connections = ConnectionTable::default();
     let scraped_connections = connections.clone();

@@ -51,6 +51,7 @@ async fn run_all(
     let params =
         StartParams { config: config.clone(), host, metrics, traces: traces.clone(), stop };
 
+    // `serving` signals that the node accepts client connections.
     let connect_to_system = move |node: &mut Node, serving| {
         break_glass::install(node, &config);
         let NodeParts { service, replicator, .. } = node.parts.clone();

@@ -53,11 +53,11 @@ pub fn restore(
     options: RestoreOptions,
     on_progress: OnProgress<'_>,
 ) -> Result<(PreparedRestore, RestoredRecords), NodeError> {
-    // Taking the lock creates the directory and a file in it, so the target is checked first.
     let dir = &config.data_dir;
     // Only the initial member with the lowest id bootstraps a cluster.
     restore::require_lowest_id(config.node_id, &initial_members(config), source)
         .map_err(context("restore"))?;
+    // Taking the lock creates the directory and a file in it, so the target is checked first.
     source.create_target(dir).map_err(context("restore"))?;
     let _directory_lock = DirectoryLock::take(dir).map_err(context("open the data directory"))?;
 
@@ -98,8 +98,9 @@ pub(crate) async fn install_restored_state(
         return Ok(identity);
     };
 
-    // The record of a replaced cluster makes its nodes exit. It is dropped if that cluster is still
-    // running, so that a restore does not stop a working cluster.
+    // The seed lists the clusters that it replaces, whose nodes exit when they contact the new one.
+    // The list is dropped if the source is still running, so that a restore does not stop a working
+    // cluster.
     let replaces_source = replaced_clusters(&seed.machine).contains(&seed.source.cluster_id);
     if replaces_source && replaced_cluster::is_running(&seed.source, local, connector).await {
         tracing::warn!(

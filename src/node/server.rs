@@ -147,7 +147,7 @@ async fn become_member(
     metrics.speaks(PROTOCOL);
     let store = Store::open(config, &**host, metrics)?;
 
-    let (node_id, token) =
+    let (node_id, join_token) =
         first_start.resolve_id(config, store.identity.as_ref(), store.is_restored)?;
     let connector = host.connector(node_id, store.identity.is_some())?;
     let addresses =
@@ -164,7 +164,8 @@ async fn become_member(
     let mut tasks = JoinSet::new();
     tasks.spawn(host.listen_to_peers(Arc::clone(&local), Arc::clone(&handlers)));
 
-    let joining = first_start.join_or_bootstrap(config, token, &**host, &store, &peers, &handlers);
+    let joining =
+        first_start.join_or_bootstrap(config, join_token, &**host, &store, &peers, &handlers);
     let Some(join_result) = stop.run_until_cancelled(joining).await else { return Ok(None) };
     let mut identity = join_result.map_err(context("join or bootstrap a cluster"))?;
     // `oarlock restore` has prepared a state, with which the new cluster starts.
@@ -174,8 +175,8 @@ async fn become_member(
     Ok(Some(ClusterMember { identity, store, peers, handlers, tasks }))
 }
 
-/// Performs steps 4 and 5 of the startup: recovers the state machine, creates the service, and
-/// starts Raft and the background tasks.
+/// Recovers the state machine, creates the service, and starts Raft and the background tasks. These
+/// are steps 4 and 5 in the module documentation.
 async fn start_components(params: &StartParams, member: ClusterMember) -> Result<Node, NodeError> {
     let StartParams { config, host, metrics, traces, stop } = params;
     let ClusterMember { identity, store, peers, handlers, mut tasks } = member;
@@ -203,8 +204,9 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     // blocks their own.
     tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
 
-    // The random number seeds the election jitter.
+    // Start Raft and the log purger. The random number seeds the election jitter.
     settings::run(&raft, host.random_u64(), machine.snapshots(), log.bytes()).await;
+    // In a new cluster, the initial member with the lowest id gives Raft its first membership.
     initialise(&identity, &raft).await?;
     // This is not among `tasks`, which a shutdown aborts: its result says whether Raft has failed.
     let replicator_task = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
@@ -265,12 +267,14 @@ fn spawn_service_tasks(
         let observer = Arc::clone(audit);
         service.on_call(Box::new(move |request| observer.called(request, clock::wall_ms())));
 
+        // This logs the counts of retried requests, and the quota rejections in the readings.
         let audit = Arc::clone(audit);
         let service = Arc::clone(service);
         tasks.spawn(async move {
             audit.write_counts_periodically(|| service.meter_readings(), clock::wall_ms).await;
         });
     }
+    // While this node is the leader, it downloads the keys of the JWT issuers.
     service.fetch_keys_with(Box::new(|document| Box::pin(issuer_documents::download(document))));
 
     let task_service = Arc::clone(service);
@@ -285,6 +289,7 @@ fn spawn_service_tasks(
     // This detects the credential changes that arrive with a snapshot instead of a log entry.
     tasks.spawn(async move { task_service.watch_credentials().await });
     let pauses = Arc::clone(&service.pauses);
+    // This detects pauses of the whole process.
     tasks.spawn(async move { pauses.watch().await });
 }
 
@@ -378,12 +383,14 @@ async fn open_state(
     let opening = blocking(move || Snapshots::open_in(directory?, cluster_id, last_purged));
     let snapshots = Arc::new(opening.await.map_err(context("open the snapshots"))?);
     let incarnations = store.incarnations.clone();
-    // Until this call, the peer listener accepts only bootstrap connections.
+    // Handshakes need the log and the incarnations (this node's process runs) to detect a reverted
+    // disk. Until this call, the peer listener accepts only bootstrap connections.
     peer_check::register_disk(&store.log, Arc::clone(&snapshots), local, incarnations);
 
     let host = Arc::clone(host);
     let log = store.log.clone();
     let loading = blocking(move || {
+        // The stored state is used only if the log continues from its position.
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         host.open_state(cluster_id, snapshots, &facts)
     });

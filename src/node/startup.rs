@@ -89,7 +89,8 @@ impl FirstStart {
         let starting_node = StartingNode {
             first_members: initial_members(config),
             token,
-            // A joining node gets its id from the token, and stores the configured one too.
+            // A joining node gets its id from the token. It stores the configured one too, so that
+            // later starts accept the unchanged configuration.
             number: config.node_id,
             force_new_cluster: self.new_cluster || store.is_restored,
             is_restored: store.is_restored,

@@ -38,6 +38,7 @@ impl Store {
     ) -> Result<Self, NodeError> {
         let root = host.open_data_directory().map_err(context("open the data directory"))?;
         let identity = identity(config, &*root)?;
+        // A restored state applies only to the first start, before the log is in use.
         let has_joined = identity.as_ref().is_some_and(|identity| identity.joined);
         let is_restored = host
             .has_restored_state(has_joined)

@@ -111,6 +111,7 @@ impl Collector for LockCollector {
         for lock in locks {
             if let Some(run) = &lock.last_run {
                 let labels = [("lock", lock.name.as_str()), ("result", run.result().as_str())];
+                // The result is in the label, so the value is always 1.
                 metric.encode_family(&labels)?.encode_gauge(&1.0)?;
             }
         }

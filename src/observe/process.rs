@@ -23,7 +23,8 @@ impl ProcessMetrics {
 
     /// Appends the metrics in text format, omitting those that the system does not provide.
     pub(crate) fn write_to(&self, body: &mut String) {
-        let usage = platform().usage(None);
+        let this_process = None;
+        let usage = platform().usage(this_process);
         let resident_bytes = usage.map(|usage| usage.resident_bytes);
         let virtual_bytes = usage.map(|usage| usage.virtual_bytes);
         let threads = usage.map(|usage| usage.threads);

@@ -309,6 +309,7 @@ pub fn verify_chain(
 }
 
 /// Parses and validates the contents of the files, and builds the rustls configurations.
+/// `protocols` lists the ALPN protocols in order of preference.
 fn load(
     files: &TlsPaths,
     contents: Contents,

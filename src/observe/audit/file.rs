@@ -52,7 +52,7 @@ pub(super) struct AuditFile {
 }
 
 impl AuditFile {
-    /// Opens or creates the file, and recovers the head of its chain.
+    /// Opens or creates the file, and recovers the last line (the head) of its hash chain.
     pub(super) fn open(path: &Path, cluster_id: u128) -> io::Result<Self> {
         // The sidecar file holds a copy of the last line that was written.
         let mut sidecar = OpenOptions::new()
@@ -83,7 +83,8 @@ impl AuditFile {
                 // The file was rotated just before the node stopped.
                 audit_file.head = sidecar_head;
             } else if last_line < sidecar_head.line {
-                // The file has lost its tail, for example in a power failure.
+                // The file has lost its tail, for example in a power failure. The next write
+                // reports this range of lines in the file.
                 audit_file.lost_lines = Some((last_line + 1, sidecar_head.line));
             }
         }
@@ -175,7 +176,9 @@ impl AuditFile {
         // The sidecar needs no truncation, because only its first line is read.
         self.sidecar.write_all_at(format!("{last_line}\n").as_bytes(), 0)?;
 
-        // Only now is it certain that the chain has advanced, and that the gaps are reported.
+        // Only now does the file have the new lines, including the reports of entries that could
+        // not be written (`missing`) and of an earlier process's lines that are gone
+        // (`lost_lines`).
         let line_count = new_head.line.saturating_sub(self.head.line);
         self.head = new_head;
         self.missing = None;
@@ -183,11 +186,13 @@ impl AuditFile {
         Ok(line_count)
     }
 
-    /// Returns the lines for all unreported gaps and for the batches, and the head after them.
+    /// Returns the lines for all unreported gaps and for the batches, and the head of the hash
+    /// chain after them.
     fn format_lines(&self, batches: &[Batch]) -> (String, Head) {
         let mut head = self.head.clone();
         let mut text = String::new();
         // A gap is a range of log entries without records. This one remains from a failed write.
+        // Its line keeps the index that the file has reached, which the batches then advance.
         if let Some(gap) = self.missing {
             head.append(
                 &mut text,

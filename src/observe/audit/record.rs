@@ -225,8 +225,10 @@ impl<'a> ResultSummary<'a> {
     }
 
     /// Summarizes the outcome of a command as a label, the affected locks and a fencing token.
+    /// The token is that of the first grant in the outcome, so a release has none.
     fn of_outcome(outcome: &'a Outcome) -> Self {
         match outcome {
+            // This is also the outcome of an edit, which the label "renewed" would not fit.
             Outcome::Renewed(grant) => Self::of_grant("done", grant),
             Outcome::Granted(grants) => Self {
                 label: "granted",

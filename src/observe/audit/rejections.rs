@@ -112,7 +112,8 @@ impl QuotaRejections {
 
         let mut records = Vec::new();
         for MeterReading { identity, resource, rejected_total: total, .. } in readings {
-            // Aggregated audit lines have their own counts.
+            // This resource counts the audit lines that exceeded an identity's rate. The audit log
+            // already reports their number in a summary line.
             if resource == Resource::AuditLines {
                 continue;
             }

@@ -124,8 +124,8 @@ impl Rotation {
             }
         };
 
-        // The directory marks the chain as one that the node rotates, so it must exist before the
-        // first line. A failure is not fatal, because each rotation tries again.
+        // The directory of rotated files tells a later start that this node rotates the file, so it
+        // must exist before the first line. A failure is not fatal: each rotation tries again.
         let mut rotation = Self { file: file.to_owned(), bytes_max, is_failing: false };
         let result = rotation.create_directory();
         rotation.log_first_failure(result);
@@ -161,7 +161,7 @@ impl Rotation {
         let rotated_files = rotated(&self.file)?;
 
         // Keep the newest files that fit next to the current file and a full successor. A file is
-        // full at one of the `PARTS` of the limit.
+        // full at `bytes_max / PARTS`.
         let mut total_bytes = fs::metadata(&self.file)?.len() + self.bytes_max / PARTS;
         for (_, path) in rotated_files.iter().rev() {
             total_bytes = total_bytes.saturating_add(fs::metadata(path)?.len());
@@ -180,7 +180,7 @@ impl Rotation {
         };
 
         // Fsync first. Otherwise a power failure could lose the tail of this file while the next
-        // file already continues its chain.
+        // file already continues its hash chain.
         fs::File::open(&self.file)?.sync_data()?;
         fs::rename(&self.file, folder_of(&self.file).join(name_of(number)))
     }

@@ -40,7 +40,7 @@ pub(super) fn check_grant_order(grants: &[&GrantFacts]) -> Result<(), String> {
             previous_holder = Some(holder);
         }
 
-        // A client observed the grant before it can have taken effect.
+        // A client first observed the grant at `held_by`, before it can have taken effect.
         if clock > grant.held_by {
             return Err(format!(
                 "granted before the previous holder could have ended: {grant:?}, after \

@@ -84,7 +84,7 @@ impl<'a> LockWrites<'a> {
             }
         }
 
-        // A read may also return a write that was not acknowledged.
+        // A read may also return a write that was not acknowledged. Each write has a unique value.
         let mut by_request: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         let mut by_value = BTreeMap::new();
         for write in writes {

@@ -114,6 +114,9 @@ pub(crate) fn of(records: &Records) -> GrantMap<'_> {
 
 /// Collects the grants from the acquire operations. Duplicates of a request yield one grant.
 /// `operations` must be sorted by invocation.
+///
+/// A session without an acknowledged open or renewal may expire at any time. Renewals and releases
+/// of the leases are added later, and `initial_expiry` keeps the expiry without them.
 fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
     // When each request was first sent.
     let mut first_attempts: BTreeMap<u64, Duration> = BTreeMap::new();

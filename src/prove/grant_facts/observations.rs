@@ -55,9 +55,9 @@ fn apply_session_op(grant: &mut GrantFacts, operation: &Operation) {
     }
 }
 
-/// Applies reads, fence checks and rejections. A lease that a response lists was held, and a lease
-/// that is missing from a complete list of holders was gone. `operations` must be sorted by
-/// invocation.
+/// Applies reads, fence checks and rejected acquires, which can list the holders too. A lease that
+/// a response lists was held, and a lease that is missing from a complete list of holders was gone.
+/// `operations` must be sorted by invocation.
 pub(super) fn apply_other_clients(grants: &mut GrantMap<'_>, operations: &[&Operation]) {
     // A lock that was never granted is missing from the index, and has no bounds to tighten.
     let mut locks = index_by_lock(grants);
@@ -186,7 +186,7 @@ impl<'a> LockGrants<'a> {
         }
 
         // Only the immediate rejection of a single lock is used as a read of its holders. Ignoring
-        // other rejections leaves the bounds wider, which causes no false alarm.
+        // other rejections leaves the time bounds of the grants wider, which causes no false alarm.
         if lock_requests.len() == 1 && *wait_ms == 0 {
             for token in &rejection.holders {
                 if let Some(grant) = self.grant_with_token(grants, *token) {

@@ -25,7 +25,8 @@ pub(super) async fn run(mut worker: Worker) {
         let (first, second) = tokio::join!(worker.acquire(0, &spec), worker.acquire(1, &spec));
         let Some(held) = first.or(second) else { continue };
 
-        worker.sleep_below(40).await;
+        let hold_ms_max = 40;
+        worker.sleep_below(hold_ms_max).await;
         if worker.once_in(4) {
             // Send another duplicate while the lock is held.
             worker.acquire(1, &spec).await;

@@ -14,7 +14,8 @@ pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
         let lock_request = worker.locks.exclusive(&mut worker.rng);
         let spec = worker.acquire_spec(vec![lock_request]);
-        let Some(held) = worker.acquire(0, &spec).await else { continue };
+        let client_index = 0;
+        let Some(held) = worker.acquire(client_index, &spec).await else { continue };
         let Some(lease) = held.leases.first().cloned() else { continue };
 
         // Ask the cluster whether the fencing token is still held, and write with it to a fake
@@ -22,7 +23,8 @@ pub(super) async fn run(mut worker: Worker) {
         worker.fence(&lease).await;
         worker.write(&held);
 
-        // Sleep past the local deadline, and then act as if the lease were still held.
+        // Sleep past the local deadline, and then act as if the lease were still held. Nothing
+        // renews the grant meanwhile, so it is counted as abandoned.
         if worker.once_in(3) {
             worker.history.record_abandoned_grant();
             let overrun = Duration::from_millis(worker.rng.below(400));

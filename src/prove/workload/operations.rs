@@ -147,9 +147,10 @@ impl Worker {
     /// Renews each lease with a separate request.
     pub(super) async fn renew(&self, held: &mut HeldLeases) {
         self.throttle().await;
+        let client_index = 0;
         for lease in &held.leases {
             let called_at = self.now();
-            let result = self.clients[0].renew(&lease.lease_id).await;
+            let result = self.clients[client_index].renew(&lease.lease_id).await;
             let returned_at = self.now();
 
             // The checker uses the TTL only if the renewal succeeded.
@@ -161,7 +162,7 @@ impl Worker {
                 Err(error) => (error_outcome(error), 0),
             };
             let call = Call::Renew { request: held.request, lock: lease.lock.clone(), ttl_ms };
-            self.record(0, (called_at, returned_at), call, outcome);
+            self.record(client_index, (called_at, returned_at), call, outcome);
 
             // `held` has one deadline for all its leases, so renewing one of several cannot extend
             // that deadline.

@@ -19,7 +19,8 @@ pub(super) async fn run(mut worker: Worker) {
         let Some(held) = worker.acquire(0, &spec).await else { continue };
 
         // The other clients are in the queue while this one holds the lock.
-        worker.sleep_below(30).await;
+        let hold_ms_max = 30;
+        worker.sleep_below(hold_ms_max).await;
         worker.read(1, &lock).await;
 
         // Occasionally let the lease expire, so that the queue also advances without a release.

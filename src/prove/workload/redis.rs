@@ -124,12 +124,12 @@ pub(super) async fn run(mut worker: Worker, mut addresses: Vec<String>) {
     let mut connection = Connection { addresses, stream: None };
 
     while worker.is_running() {
-        // Redis cannot reach locks outside the prefix, under which `Plan::with_redis` puts them.
+        // Only the locks under `PREFIX` are Redis keys. `Plan::with_redis` puts all locks there.
         let lock_request = worker.locks.exclusive(&mut worker.rng);
         let Some(key) = lock_request.lock.strip_prefix(PREFIX).map(str::to_owned) else { return };
 
-        // The random sleep is the hold time. `SET NX` does not wait, so after a failure it is the
-        // backoff.
+        // The random sleep, below 100 ms, is the hold time. `SET NX` does not wait, so after a
+        // failure it is the backoff.
         let held = acquire(&mut worker, &mut connection, lock_request, &key).await;
         worker.sleep_below(100).await;
         let Some(held) = held else { continue };

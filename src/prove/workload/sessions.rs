@@ -55,8 +55,10 @@ async fn hold_one_lock(worker: &mut Worker, session: &Session) -> bool {
     spec.wait_ms = 500;
     spec.lifetime = Lifetime::Session(session.number, session.id.clone());
 
+    // A worker has two clients, and sends all requests of a session through the first.
+    let client_index = 0;
     // An acquire with an unknown outcome may have been granted.
-    let Some(held) = worker.acquire(0, &spec).await else { return false };
+    let Some(held) = worker.acquire(client_index, &spec).await else { return false };
 
     // Sometimes renew, so that the history has renewals of a session that holds a lock.
     if worker.once_in(2) {

@@ -8,13 +8,15 @@ use super::Worker;
 /// Writes and reads the values that are stored with locks. The operations are recorded, and the
 /// checker later verifies that each read returned the latest write.
 pub(super) async fn run(mut worker: Worker) {
+    // These are indexes into the two clients of the worker.
+    let (main_client, other_client) = (0, 1);
     while worker.is_running() {
         let lock_request = worker.locks.exclusive(&mut worker.rng);
         let lock = lock_request.lock.clone();
         let spec = worker.acquire_spec(vec![lock_request]);
-        let Some(held) = worker.acquire(0, &spec).await else {
+        let Some(held) = worker.acquire(main_client, &spec).await else {
             // Reading a value needs no lease.
-            worker.get_value(1, &lock).await;
+            worker.get_value(other_client, &lock).await;
             continue;
         };
 
@@ -22,7 +24,7 @@ pub(super) async fn run(mut worker: Worker) {
         // through the worker's other client, which prefers another node.
         for _ in 0..=worker.rng.below(2) {
             worker.set_value(&held, worker.next_number()).await;
-            worker.get_value(1, &lock).await;
+            worker.get_value(other_client, &lock).await;
         }
 
         // Sleep past the local deadline, and write anyway. The cluster must reject the write if the

@@ -197,7 +197,8 @@ impl<'a> LockHistory<'a> {
         let own_grant = self.by_request.get(request).copied();
 
         match &operation.outcome {
-            // A later duplicate that returns the grant shows that the lease was still held.
+            // A later duplicate that returns the grant shows that the lease was still held. Unlike
+            // a renewal, it promises no further lifetime (`lives_until`).
             Outcome::Ok(_) => {
                 // The first response is already covered by `Step::Grant`.
                 if let Some(grant) = own_grant
@@ -357,6 +358,7 @@ impl<'a> LockHistory<'a> {
                 self.push(operation, Step::Gone { grant });
             }
             // The rejection shows that the lease had ended. All remaining outcomes prove nothing.
+            // An unacknowledged renewal needs no step: the model only bounds expiry from below.
             (_, Outcome::Failed(rejection)) if rejection.is_gone() => {
                 self.push(operation, Step::Gone { grant });
             }
