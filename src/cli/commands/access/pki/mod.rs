@@ -269,7 +269,7 @@ fn revoke(dir: &Path, names: &[String], crl_path: &Path, days: u32) -> Result<()
 
     // A serial number is a hash of the public key, and a renewal reuses the key in `dir`, so the
     // new certificate would be revoked too. A key elsewhere is never reused, and is left alone.
-    for key_path in key_paths.iter().filter(|path| path.starts_with(dir) && path.exists()) {
+    for key_path in key_paths.iter().filter(|path| path.exists() && is_in_directory(path, dir)) {
         let new_path = key_path.with_extension("key-revoked");
         fs::rename(key_path, &new_path).map_err(io_error_at(key_path))?;
         print(&format!(
@@ -289,6 +289,16 @@ fn revoke(dir: &Path, names: &[String], crl_path: &Path, days: u32) -> Result<()
         reminder("The revocation list", DAY * days)
     ));
     Ok(())
+}
+
+/// Returns whether `file` is in `dir`, however the two paths are spelled.
+fn is_in_directory(file: &Path, dir: &Path) -> bool {
+    // Only the directory is resolved, because the file may be a link to another place.
+    let (Ok(parent), Ok(dir)) = (file.with_file_name(".").canonicalize(), dir.canonicalize())
+    else {
+        return false;
+    };
+    parent.starts_with(dir)
 }
 
 /// Reads the file `revoked`, which does not exist before the first `pki revoke`. Each line has a
@@ -441,6 +451,19 @@ mod tests {
         let nowhere = dir.join("none").join(CRL_FILE);
         revoke(dir, &["client-ci".to_owned()], &nowhere, 9).expect_err("no such directory");
         assert_eq!(read_revocations(dir).expect("the revocations are readable").lines().count(), 1);
+    }
+
+    #[test]
+    fn revocation_retires_key_if_directory_is_spelled_differently() {
+        let root = tempfile::tempdir().expect("a temp directory is created");
+        let (dir, link) = (root.path().join("pki"), root.path().join("link"));
+        init(&dir, "locks", 9).expect("the CA is created");
+        client(&dir, "ci", 9).expect("the certificate is issued");
+        std::os::unix::fs::symlink(&dir, &link).expect("the link is created");
+
+        let certificate = link.join("client-ci.crt").display().to_string();
+        revoke(&dir, &[certificate], &dir.join(CRL_FILE), 9).expect("the certificate is revoked");
+        assert!(!dir.join("client-ci.key").exists(), "a renewal would reuse the revoked key");
     }
 
     #[test]
