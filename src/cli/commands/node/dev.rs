@@ -354,9 +354,9 @@ fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
     };
 
     // As PID 1 of a container, the child process ids would refer to unrelated processes on the
-    // host.
+    // host. With fewer than three nodes, the others would have no quorum.
     let oarlock = own_command();
-    let kill = if std::process::id() == 1 {
+    let kill = if std::process::id() == 1 || nodes.len() < 3 {
         String::new()
     } else {
         let pid = nodes[0].pid();
