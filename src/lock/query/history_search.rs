@@ -88,12 +88,13 @@ impl Machine {
         let collect_max = search.limit.saturating_add(1);
         let mut grants = core::mem::take(&mut search.grants);
 
-        // The first call starts with the current holders, which are not in the history yet.
+        // `search.end` is the cursor in the history, and `None` in the first call. That call starts
+        // with the current holders, which are not in the history yet.
         if search.end.is_none()
             && let Some(lock) = self.locks().get(&search.name)
         {
-            let holders = lock.holders.iter().rev().filter(|(token, _)| search.includes(*token));
-            for (_, slot_id) in holders.take(collect_max) {
+            let holders = lock.holders.range(..search.before.unwrap_or(Token(u64::MAX)));
+            for (_, slot_id) in holders.rev().take(collect_max) {
                 if let Some(lease_id) = self.leases().id_at(slot_id) {
                     grants.extend(self.present_grant(lease_id));
                 }
@@ -107,6 +108,7 @@ impl Machine {
         let is_last_part = part.next.is_none();
         let archived = if is_last_part { self.history().archive.of(&search.name) } else { &[] };
         // The exceptions of a freeze are stored like grants, but nobody held those locks.
+        // `part.grants()` already omits them.
         let mut ended: Vec<&PastGrant> = part
             .grants()
             .chain(archived.iter().filter(|grant| !grant.is_exception()))
@@ -167,7 +169,9 @@ impl Machine {
         }
 
         // The search tries the latest ended grants, where it usually succeeds, then the held locks,
-        // and then the whole history: its ring of recent grants, and its archive of older ones.
+        // and then the whole history: its ring of recent grants, and its archive of older ones. The
+        // ring is scanned backwards from the chunk before `end`, or from the latest chunk for
+        // `None`.
         let end = match search.phase {
             SearchPhase::Newest => None,
             SearchPhase::Ended(end) => end,
@@ -198,7 +202,8 @@ impl Machine {
             return ControlFlow::Continue(());
         }
 
-        // Only the archive is left. The exceptions of a freeze have the token of that freeze.
+        // Only the archive is left. It also lists the locks that a freeze has exempted, under the
+        // token of that freeze. These exceptions are not grants.
         let mut archived = self.history().archive.all().flat_map(|(_, grants)| grants);
         let grant = archived.find(|grant| grant.token == token && !grant.is_exception());
         ControlFlow::Break(grant.cloned())

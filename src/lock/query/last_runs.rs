@@ -16,8 +16,11 @@ use crate::machine::Machine;
 use crate::state::history::PastGrant;
 use crate::state::lock_table::Lock;
 use crate::types::command::{Failure, KEPT_KEY, RESULT_KEY};
-use crate::types::ids::{LockName, Token};
+use crate::types::ids::{LeaseId, LockName, Token};
 use crate::types::outcome::EndReason;
+
+/// The cost of recording a run, relative to skipping a grant.
+const COST_PER_RUN: usize = 4;
 
 /// How a run has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,8 +89,9 @@ fn result_of(grant: &PastGrant) -> RunResult {
         None => {}
     }
 
-    // A run without an end still holds its lock, because its work has failed. So did a kept lock,
-    // however it ended later. A client of release 0.3.0 marks that with `KEPT_KEY` alone.
+    // A grant that is still held counts as a run only if its work has failed. A lock that was kept
+    // after a failure counts as failed, however it ended later. A client of release 0.3.0 marks it
+    // with `KEPT_KEY` alone.
     let is_kept = grant.metadata.get(KEPT_KEY).is_some();
     let Some(end) = grant.end.as_ref().filter(|_| !is_kept) else { return RunResult::Failed };
     match end.end_reason {
@@ -123,13 +127,15 @@ pub struct RunSearch {
     prefixes: Vec<String>,
     /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
+    /// The last lock that was read from the archive.
+    archived: Option<LockName>,
     runs: RunsByLock,
 }
 
 impl RunSearch {
     /// Starts a search among the locks under `prefixes`.
     pub fn new(prefixes: Vec<String>) -> Self {
-        Self { prefixes, end: None, runs: RunsByLock::new() }
+        Self { prefixes, end: None, archived: None, runs: RunsByLock::new() }
     }
 
     /// Whether the search is about this lock. A freeze is stored like a lock, but has no runs.
@@ -138,48 +144,74 @@ impl RunSearch {
         name.frozen().is_none() && self.prefixes.iter().any(is_under)
     }
 
-    /// Adds an ended grant. The grants of a lock must be added with the latest end first.
-    fn add(&mut self, grant: &PastGrant) {
-        let first_seen = || LastRuns { last: Run(grant.clone()), success_wall_ms: None };
-        let runs = self.runs.entry(grant.name.clone()).or_insert_with(first_seen);
-        if runs.success_wall_ms.is_none() && result_of(grant) == RunResult::Released {
-            runs.success_wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
+    /// Adds those of these ended grants that the search is about, and returns the effort. The
+    /// grants are in the order of their ends, and older than all that were added before.
+    fn add(&mut self, grants: &[PastGrant]) -> usize {
+        let mut effort = grants.len();
+        for grant in grants.iter().rev() {
+            if !self.includes(&grant.name) {
+                continue;
+            }
+            let first_seen = || LastRuns { last: Run(grant.clone()), success_wall_ms: None };
+            let runs = self.runs.entry(grant.name.clone()).or_insert_with(first_seen);
+            if runs.success_wall_ms.is_none() {
+                effort =
+                    effort.saturating_add(COST_PER_RUN).saturating_add(grant.metadata.scan_cost());
+                if result_of(grant) == RunResult::Released {
+                    runs.success_wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
+                }
+            }
         }
+        effort
     }
 }
 
 impl Machine {
-    /// Scans the next `at_most` ended grants. Returns the runs once the whole history is scanned.
+    /// Scans about `at_most` more ended grants, or fewer if they are runs. Returns the runs once the
+    /// whole history is scanned.
     pub fn search_runs(&self, search: &mut RunSearch, at_most: usize) -> ControlFlow<RunsByLock> {
-        let part = self.history().part(search.end, at_most, |filter| {
-            search.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix))
-        });
-        for grant in part.grants() {
-            if search.includes(&grant.name) {
-                search.add(grant);
+        let mut effort = 0_usize;
+        for (number, filter, chunk) in self.history().back_from(search.end) {
+            search.end = Some(number);
+            let may_match = search.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix));
+            effort = effort.saturating_add(if may_match { search.add(chunk) } else { 1 });
+            if effort >= at_most {
+                return ControlFlow::Continue(());
             }
-        }
-        if part.next.is_some() {
-            search.end = part.next;
-            return ControlFlow::Continue(());
         }
 
         // The archive comes last, because it is older, and grants move into it during the search.
-        for (name, grants) in self.history().archive.all() {
-            if search.includes(name) {
-                grants.iter().rev().for_each(|grant| search.add(grant));
+        // An empty ring has left no cursor, and the next call must not read newer grants either.
+        search.end = Some(0);
+        let after = search.archived.take();
+        let archive = self.history().archive.all();
+        for (name, grants) in archive.skip_while(|(name, _)| Some(*name) <= after.as_ref()) {
+            effort = effort.saturating_add(search.add(grants));
+            if effort >= at_most {
+                search.archived = Some(name.clone());
+                return ControlFlow::Continue(());
             }
         }
         ControlFlow::Break(take(&mut search.runs))
     }
 
+    /// Returns the effort of [`Self::failed_holder`] that depends on the size of the metadata.
+    pub(super) fn failed_holder_cost(&self, name: &LockName, lock: &Lock) -> usize {
+        let lease =
+            self.holder_that_may_have_failed(name, lock).and_then(|id| self.leases().get(&id));
+        lease.map_or(0, |lease| lease.metadata.scan_cost())
+    }
+
+    fn holder_that_may_have_failed(&self, name: &LockName, lock: &Lock) -> Option<LeaseId> {
+        let (_, first_holder) = self.table().holders(lock).next()?;
+        let mut kept = self.table().kept_leases(name, Token(0)..=Token(u64::MAX));
+        Some(kept.next().unwrap_or(first_holder))
+    }
+
     /// Returns the run that has failed and still holds this lock, if there is one. Its lease is
     /// kept, or is the persistent lease of a named holder whose command has failed.
     pub(super) fn failed_holder(&self, name: &LockName, lock: &Lock) -> Option<Run> {
-        let (_, first_holder) = self.table().holders(lock).next()?;
-        let mut kept = self.table().kept_leases(name, Token(0)..=Token(u64::MAX));
-        let lease_id = kept.next().unwrap_or(first_holder);
-
+        let lease_id = self.holder_that_may_have_failed(name, lock)?;
         let metadata = &self.leases().get(&lease_id)?.metadata;
         metadata.get(RESULT_KEY).or(metadata.get(KEPT_KEY))?;
         self.present_grant(lease_id).map(Run)

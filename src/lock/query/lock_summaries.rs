@@ -59,13 +59,15 @@ impl SummarySearch {
 }
 
 impl Machine {
-    /// Summarizes `at_most` more locks. Returns the summaries once they are complete.
+    /// Summarizes `at_most` more locks, or fewer if their holders have much metadata. Returns the
+    /// summaries once they are complete.
     pub fn search_summaries(
         &self,
         search: &mut SummarySearch,
         at_most: usize,
     ) -> ControlFlow<LockSummaries> {
-        for _ in 0..at_most.max(1) {
+        let mut effort = 0_usize;
+        while effort < at_most.max(1) {
             let next_name = self.next_summarized(search);
             let is_full = search.summaries.locks.len() >= search.locks_max;
             search.summaries.is_truncated = is_full && next_name.is_some();
@@ -74,7 +76,9 @@ impl Machine {
             };
 
             let runs = search.runs.remove(&name);
-            search.summaries.locks.push(self.summarize(name, runs));
+            let lock = self.locks().get(&name).unwrap_or(Lock::free());
+            effort = effort.saturating_add(self.failed_holder_cost(&name, lock).max(1));
+            search.summaries.locks.push(self.summarize(name, lock, runs));
         }
         ControlFlow::Continue(())
     }
@@ -91,8 +95,7 @@ impl Machine {
         in_table.into_iter().chain(search.runs.keys().next()).min().cloned()
     }
 
-    fn summarize(&self, name: LockName, runs: Option<LastRuns>) -> LockSummary {
-        let lock = self.locks().get(&name).unwrap_or(Lock::free());
+    fn summarize(&self, name: LockName, lock: &Lock, runs: Option<LastRuns>) -> LockSummary {
         let oldest_holder = self.table().holders(lock).next();
         let oldest_grant = oldest_holder.and_then(|(_, lease_id)| self.present_grant(lease_id));
         let failed_holder = self.failed_holder(&name, lock);

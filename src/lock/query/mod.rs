@@ -9,7 +9,9 @@
 //! No log entry can be applied while a query runs. A query that may scan much of the state is
 //! therefore incremental: the caller creates a cursor and calls the query repeatedly with a work
 //! limit, until it returns `ControlFlow::Break`. Entries are applied between the calls, so the
-//! result is not a point-in-time snapshot.
+//! result is not a point-in-time snapshot. The limit must also hold within one lock, which can have
+//! 200,000 clients with 4 KiB of metadata each. `benches/core/longest_command/queries.rs` measures
+//! the longest call of every query.
 //!
 //! - [`listing`] pages through locks in name order.
 //! - [`overview`] counts locks and selects those that need attention.
@@ -322,13 +324,13 @@ impl Machine {
     }
 
     /// The tokens of the grants of a lock, in their order.
-    pub fn tokens_of(&self, name: &LockName) -> Vec<Token> {
-        let Some(lock) = self.locks().get(name) else { return Vec::new() };
-        lock.holders.iter().map(|(token, _)| token).collect()
+    pub fn tokens_of(&self, name: &LockName) -> impl DoubleEndedIterator<Item = Token> {
+        let lock = self.locks().get(name).unwrap_or(Lock::free());
+        lock.holders.iter().map(|(token, _)| token)
     }
 
-    /// Returns the waiters of a lock in queue order. For internal use: a protocol must never reveal
-    /// the lease id of another client.
+    /// Returns all waiters of a lock in queue order, for tests. A node must not block its state
+    /// machine for that long, and a protocol must never reveal the lease id of another client.
     pub fn queue(&self, name: &LockName) -> Vec<LeaseId> {
         let Some(lock) = self.locks().get(name) else { return Vec::new() };
         self.line(lock).collect()
@@ -501,12 +503,14 @@ impl Machine {
 
     /// A held lease, as other clients see it; `None` if the lease waits or has ended.
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
-        // Others see a named holder's grant as its persistent lease, if the grant has one.
+        // Several leases of a named holder can share a grant. Others see the one that outlives the
+        // holder's running commands, if there is one.
         let lease = self.visible_lease(self.leases().get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
         let session = lease.session_id().and_then(|session_id| self.sessions().get(session_id));
 
-        // A renewal of the session or the named holder does not update each of its leases.
+        // A renewal of the session or the named holder does not update each of its leases. The
+        // holder's TTL applies only to its persistent leases, which outlive their client.
         let mut renewed_at = held.renewed_at;
         if let Some(session) = session {
             renewed_at = renewed_at.max(session.renewed_at);
@@ -515,7 +519,7 @@ impl Machine {
             renewed_at = renewed_at.max(named_holder.row.renewed_at);
         }
 
-        // The lease also expires with them.
+        // The lease also expires with its session or named holder.
         let shared_deadline = match session {
             Some(session) => Some(session.deadline),
             None => self.persists_until(lease),
@@ -570,7 +574,8 @@ impl Machine {
     pub(crate) fn grant_of_lease(&self, lease_id: LeaseId, lease: &Lease) -> Option<Box<Grant>> {
         let LeaseState::Held(held) = &lease.state else { return None };
 
-        // A lease without its own TTL may expire with its session or named holder.
+        // A lease without its own TTL may expire with its session or named holder, whose deadline
+        // is `shared_deadline`.
         let (ttl_ms, shared_deadline) = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => (Some(ttl.ms()), None),
             // A lease with a payload, such as a Redis key, stores its TTL with that payload.

@@ -2,7 +2,8 @@
 //! locks need attention first.
 //!
 //! The scan visits every lock under the requested prefixes. It is incremental, because no log entry
-//! can be applied during a query, so each lock is counted as it was when it was visited.
+//! can be applied during a query, so each lock is counted as it was when it was visited. The scan
+//! can also pause between two clients of a lock, which may have 200,000.
 
 use alloc::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use alloc::string::String;
@@ -17,7 +18,7 @@ use crate::query::{LockView, WaiterView};
 use crate::rules::freezes::FIRST_NAME;
 use crate::state::lock_table::Lock;
 use crate::types::command::named::HOLDER_KEY;
-use crate::types::ids::{LeaseId, LockName, Metadata, Owner};
+use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Token};
 use crate::types::limits::{PAGE_BYTES_MAX, count};
 use crate::types::outcome::HOLDERS_SHOWN_MAX;
 use crate::types::time::LeaseTime;
@@ -27,6 +28,8 @@ use crate::types::time::LeaseTime;
 const SEARCHED_KEYS: [&str; 6] = [HOLDER_KEY, "reason", "job", "url", "pipeline", "build"];
 /// The cost of searching or copying the strings of one client, relative to visiting a lock.
 const COST_PER_TEXT: usize = 8;
+/// Searching this many bytes costs as much as visiting a lock.
+const SEARCHED_BYTES_PER_VISIT: usize = 8;
 
 /// The result of an [`OverviewSearch`]: counts, and one page of locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -93,6 +96,8 @@ pub struct OverviewSearch {
     prefixes: Vec<String>,
     /// The last lock visited under the current prefix.
     after: Option<LockName>,
+    /// The visit that the previous call has left unfinished.
+    paused: Option<LockVisit>,
     runs: RunsByLock,
     /// The locks of `runs` that have not been visited.
     unvisited: BTreeSet<LockName>,
@@ -102,6 +107,61 @@ pub struct OverviewSearch {
     page: Vec<LockName>,
     page_bytes: usize,
     overview: Overview,
+}
+
+/// The progress of an overview through the holders and waiters of one lock.
+#[derive(Debug)]
+struct LockVisit {
+    name: LockName,
+    /// The token of the next holder to read.
+    next_token: Token,
+    /// The ticket of the next waiter to read.
+    next_ticket: u64,
+    /// The start time and the lease of the longest waiter so far.
+    oldest_waiter: Option<(LeaseTime, LeaseId)>,
+    /// The indexes of the search words that have not been found yet.
+    missing_words: Vec<usize>,
+    /// The work of the current call for this lock.
+    effort: usize,
+}
+
+impl LockVisit {
+    /// Starts a visit, with the search in the lock's name.
+    fn new(name: &LockName, words: &[String]) -> Self {
+        let mut visit = Self {
+            name: name.clone(),
+            next_token: Token(0),
+            next_ticket: 0,
+            oldest_waiter: None,
+            missing_words: (0..words.len()).collect(),
+            effort: 1,
+        };
+        if !words.is_empty() {
+            visit.search_text(words, name.as_str());
+            visit.spend(COST_PER_TEXT);
+        }
+        visit
+    }
+
+    fn spend(&mut self, effort: usize) {
+        self.effort = self.effort.saturating_add(effort);
+    }
+
+    /// Searches the strings of one client for the missing words.
+    fn search_client(&mut self, words: &[String], owner: &Owner, metadata: &Metadata) {
+        self.search_text(words, owner.as_str());
+        for (_, text) in metadata.entries().filter(|(key, _)| SEARCHED_KEYS.contains(key)) {
+            self.search_text(words, text);
+        }
+        self.spend(COST_PER_TEXT.saturating_add(metadata.scan_cost()));
+    }
+
+    fn search_text(&mut self, words: &[String], text: &str) {
+        let text = text.to_lowercase();
+        self.missing_words
+            .retain(|index| words.get(*index).is_some_and(|word| !text.contains(word)));
+        self.spend(text.len() / SEARCHED_BYTES_PER_VISIT);
+    }
 }
 
 impl OverviewSearch {
@@ -130,14 +190,23 @@ impl OverviewSearch {
 }
 
 impl Machine {
-    /// Visits about `at_most` more locks, or fewer if strings are searched. Returns the overview
-    /// once it is complete.
+    /// Visits more locks, up to an effort of about `at_most`. Each holder and waiter adds to the
+    /// effort, and more so in a text search. Returns the overview once it is complete.
     pub fn search_overview(
         &self,
         search: &mut OverviewSearch,
         at_most: usize,
     ) -> ControlFlow<Overview> {
-        let mut effort = 0_usize;
+        let mut effort_left = at_most;
+        if let Some(visit) = search.paused.take() {
+            // The lock may have been removed since the previous call.
+            let lock = self.locks().get(&visit.name).unwrap_or(Lock::free());
+            self.survey(search, visit, lock, &mut effort_left);
+            if effort_left == 0 {
+                return ControlFlow::Continue(());
+            }
+        }
+
         while let Some(prefix) = search.prefixes.last().cloned() {
             let after = search.after.take();
             let start = match &after {
@@ -148,8 +217,8 @@ impl Machine {
 
             let locks = self.locks().range((start, Bound::Unbounded));
             for (name, lock) in locks.take_while(|(name, _)| name.as_str().starts_with(&prefix)) {
-                effort = effort.saturating_add(self.survey(search, name, lock));
-                if effort >= at_most {
+                self.survey(search, LockVisit::new(name, &search.words), lock, &mut effort_left);
+                if effort_left == 0 {
                     search.after = Some(name.clone());
                     return ControlFlow::Continue(());
                 }
@@ -157,11 +226,12 @@ impl Machine {
             search.prefixes.pop();
         }
 
-        // The lock table does not have the free locks that store nothing.
+        // These locks have past runs, but the scan did not find them: the lock table omits a free
+        // lock that stores nothing.
         while let Some(name) = search.unvisited.pop_first() {
             let lock = self.locks().get(&name).unwrap_or(Lock::free());
-            effort = effort.saturating_add(self.survey(search, &name, lock));
-            if effort >= at_most {
+            self.survey(search, LockVisit::new(&name, &search.words), lock, &mut effort_left);
+            if effort_left == 0 {
                 return ControlFlow::Continue(());
             }
         }
@@ -174,8 +244,70 @@ impl Machine {
         self.copy_page(search, at_most)
     }
 
-    /// Counts a lock, and keeps its name if it may be on the page. Returns the effort.
-    fn survey(&self, search: &mut OverviewSearch, name: &LockName, lock: &Lock) -> usize {
+    /// Continues the visit of a lock, and subtracts its effort from `effort_left`. If that does not
+    /// suffice, it becomes zero, and the visit is paused.
+    fn survey(
+        &self,
+        search: &mut OverviewSearch,
+        mut visit: LockVisit,
+        lock: &Lock,
+        effort_left: &mut usize,
+    ) {
+        let progress = self.read_clients(&mut visit, lock, &search.words, *effort_left);
+        if progress.is_break() {
+            self.count_lock(search, &mut visit, lock);
+        }
+        *effort_left = effort_left.saturating_sub(take(&mut visit.effort));
+        search.paused = progress.is_continue().then_some(visit);
+    }
+
+    /// Reads the next holders and waiters of a lock, up to an effort of about `at_most`. Breaks once
+    /// all are read.
+    fn read_clients(
+        &self,
+        visit: &mut LockVisit,
+        lock: &Lock,
+        words: &[String],
+        at_most: usize,
+    ) -> ControlFlow<()> {
+        // Only the search for words needs the holders.
+        for (token, slot_id) in lock.holders.range(visit.next_token..) {
+            if visit.missing_words.is_empty() {
+                break;
+            }
+            if visit.effort >= at_most.max(1) {
+                return ControlFlow::Continue(());
+            }
+            visit.next_token = Token(token.0.saturating_add(1));
+            if let Some(lease) = self.leases().at(slot_id) {
+                let shown = self.visible_lease(lease);
+                visit.search_client(words, &shown.owner, &shown.metadata);
+            }
+        }
+
+        for (ticket, lease_id) in lock.queue.iter_from(visit.next_ticket) {
+            if visit.effort >= at_most.max(1) {
+                return ControlFlow::Continue(());
+            }
+            visit.next_ticket = ticket.saturating_add(1);
+            visit.spend(1);
+            let Some(lease) = self.leases().get(&lease_id) else { continue };
+
+            // Priorities order a queue, so its first waiter need not be its oldest.
+            let waiter = (lease.acquired_at, lease_id);
+            visit.oldest_waiter =
+                Some(visit.oldest_waiter.map_or(waiter, |oldest| oldest.min(waiter)));
+            if !visit.missing_words.is_empty() {
+                let shown = self.visible_lease(lease);
+                visit.search_client(words, &shown.owner, &shown.metadata);
+            }
+        }
+        ControlFlow::Break(())
+    }
+
+    /// Counts a lock whose clients have been read, and keeps its name if it may be on the page.
+    fn count_lock(&self, search: &mut OverviewSearch, visit: &mut LockVisit, lock: &Lock) {
+        let name = &visit.name.clone();
         search.unvisited.remove(name);
         let is_held = !lock.holders.is_empty();
         let overview = &mut search.overview;
@@ -184,9 +316,11 @@ impl Machine {
             overview.queue_count.saturating_add(u64::from(!lock.queue.is_empty()));
         overview.waiter_count = overview.waiter_count.saturating_add(count(lock.queue.len()));
 
-        // Priorities order a queue, so its first waiter need not be its oldest.
-        let oldest =
-            lock.queue.iter().filter_map(|(_, lease_id)| self.waiting_since(lease_id)).min();
+        // The oldest waiter may have left while the visit was paused. The first one is then the best
+        // guess, and the oldest of its priority.
+        let candidates =
+            visit.oldest_waiter.map(|(_, lease_id)| lease_id).into_iter().chain(lock.queue.front());
+        let oldest = candidates.filter_map(|lease_id| self.waiting_since(lease_id)).min();
         if let Some((since, lease_id)) = oldest
             && overview.longest_waiter.as_ref().is_none_or(|(longest, ..)| since < *longest)
             && let Some(lease) = self.leases().get(&lease_id)
@@ -196,34 +330,42 @@ impl Machine {
         }
 
         let last_run = self.last_run(search, name, lock);
+        if search.params.includes_runs {
+            visit.spend(self.failed_holder_cost(name, lock));
+        }
+        if let Some(Run(grant)) = &last_run {
+            visit.spend(grant.metadata.scan_cost());
+            // A list shows the previous holder of a lock that has none.
+            if !is_held && !visit.missing_words.is_empty() {
+                visit.search_client(&search.words, &grant.owner, &grant.metadata);
+            }
+        }
+
         let is_in_state = match search.params.state {
             None => true,
             Some(StateFilter::Held) => is_held,
             Some(StateFilter::Waiting) => !lock.queue.is_empty(),
+            // `None` stands for a request without options, which bypasses no freeze.
             Some(StateFilter::Frozen) => self.table().is_frozen(name, None),
             Some(StateFilter::Delayed) => lock.extras().closed_until.is_some(),
             Some(StateFilter::Failed) => {
                 last_run.as_ref().is_some_and(|run| run.result().is_failure())
             }
         };
-        let sorted = SortedLock {
-            name,
-            lock,
-            waited_for_since: oldest.map(|(since, _)| since),
-            held_since: self.held_since(lock),
-            last_run: last_run.as_ref(),
-        };
-        if is_in_state && (search.words.is_empty() || self.has_words(&sorted, &search.words)) {
-            search.offer(search.params.order.key_of(&sorted));
+        if is_in_state && visit.missing_words.is_empty() {
+            search.offer(search.params.order.key_of(&SortedLock {
+                name,
+                lock,
+                waited_for_since: oldest.map(|(since, _)| since),
+                held_since: self.held_since(lock),
+                last_run: last_run.as_ref(),
+            }));
         }
-
-        // Searching the strings of a client costs more than counting it.
-        let clients = lock.queue.len().saturating_add(lock.holders.len()).max(1);
-        if search.words.is_empty() { clients } else { clients.saturating_mul(COST_PER_TEXT) }
     }
 
     fn waiting_since(&self, lease_id: LeaseId) -> Option<(LeaseTime, LeaseId)> {
-        Some((self.leases().get(&lease_id)?.acquired_at, lease_id))
+        let lease = self.leases().get(&lease_id).filter(|lease| lease.held().is_none())?;
+        Some((lease.acquired_at, lease_id))
     }
 
     fn held_since(&self, lock: &Lock) -> Option<LeaseTime> {
@@ -236,32 +378,6 @@ impl Machine {
             return None;
         }
         self.failed_holder(name, lock).or_else(|| Some(search.runs.get(name)?.last.clone()))
-    }
-
-    /// Whether each word occurs in the lock's name or in a searched string of one of its clients.
-    fn has_words(&self, sorted: &SortedLock<'_>, words: &[String]) -> bool {
-        let SortedLock { name, lock, last_run, .. } = sorted;
-        let holders = self.table().holders(lock).map(|(_, lease_id)| lease_id);
-        let clients = holders.chain(lock.queue.iter().map(|(_, lease_id)| lease_id));
-        let leases = clients.filter_map(|lease_id| self.leases().get(&lease_id));
-        let leases = leases.map(|lease| self.visible_lease(lease));
-
-        // A list shows the previous holder of a lock that has none.
-        let previous = last_run.filter(|_| lock.holders.is_empty());
-        let texts = leases
-            .map(|lease| (&lease.owner, &lease.metadata))
-            .chain(previous.map(|Run(grant)| (&grant.owner, &grant.metadata)))
-            .flat_map(|(owner, metadata)| searched_texts(owner, metadata));
-
-        let mut missing: Vec<&str> = words.iter().map(String::as_str).collect();
-        for text in core::iter::once(name.as_str()).chain(texts) {
-            let text = text.to_lowercase();
-            missing.retain(|word| !text.contains(word));
-            if missing.is_empty() {
-                return true;
-            }
-        }
-        false
     }
 
     /// Copies the locks of the page, up to an effort of about `at_most`. Returns the overview once
@@ -278,10 +394,13 @@ impl Machine {
             effort = effort.saturating_add(clients.saturating_mul(COST_PER_TEXT));
             search.page_bytes = search.page_bytes.saturating_add(view.text_bytes());
             search.overview.locks.push(view);
-            if let Some(run) = self.last_run(search, &name, lock.unwrap_or(Lock::free())) {
+            let lock = lock.unwrap_or(Lock::free());
+            effort = effort.saturating_add(self.failed_holder_cost(&name, lock));
+            if let Some(run) = self.last_run(search, &name, lock) {
                 search.overview.last_runs.insert(name.clone(), run);
             }
-            // Older feature levels do not store whether a lock-delay also keeps the lock closed.
+            // List the lock if only a minimum hold time keeps it closed. Older feature levels do
+            // not store lock-delays, so they cannot rule out that one also applies.
             if self.rules().stores_lock_delays() && self.is_in_min_hold(&name, self.now()) {
                 search.overview.in_min_hold.insert(name);
             }
@@ -291,9 +410,4 @@ impl Machine {
         }
         ControlFlow::Break(take(&mut search.overview))
     }
-}
-
-fn searched_texts<'a>(owner: &'a Owner, metadata: &'a Metadata) -> impl Iterator<Item = &'a str> {
-    let entries = metadata.entries().filter(|(key, _)| SEARCHED_KEYS.contains(key));
-    core::iter::once(owner.as_str()).chain(entries.map(|(_, text)| text))
 }

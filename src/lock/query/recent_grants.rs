@@ -122,8 +122,9 @@ impl RecentSearch {
 }
 
 impl Machine {
-    /// Scans about `at_most` more grants, or fewer if they are copied. Returns the result once the
-    /// search is complete. A grant that ends during the search may appear twice.
+    /// Scans about `at_most` more grants, from the newest to the oldest. A grant that is copied
+    /// into the result counts as several. Returns the result once the search is complete. A grant
+    /// that ends during the search may appear twice.
     pub fn search_recent(
         &self,
         search: &mut RecentSearch,
@@ -135,6 +136,7 @@ impl Machine {
             return ControlFlow::Continue(());
         }
 
+        // `search.end` is the chunk that was scanned last, or `None` before the first.
         let mut effort = 0_usize;
         for (number, filter, chunk) in self.history().back_from(search.end) {
             if effort >= at_most.max(1) {
@@ -173,7 +175,8 @@ impl Machine {
             }
         }
 
-        // The archive is older than the ring, so only a search of the whole history needs it.
+        // The archive has the grants that are older than all chunks, so only a search of the whole
+        // history needs it.
         if search.after == 0 {
             self.search_archive(search);
         }
@@ -205,6 +208,7 @@ impl Machine {
             // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
             HistoryScope::Prefix(prefix) => prefix.as_str().max(FIRST_NAME),
         };
+        // Resume after the lock at which the previous call paused, if any.
         let after = search.lock.take();
         let start = match &after {
             Some(name) => Bound::Excluded(name.as_str()),
@@ -214,9 +218,12 @@ impl Machine {
         let mut effort = 0_usize;
         let locks = self.locks().range((start, Bound::Unbounded));
         for (name, lock) in locks.take_while(|(name, _)| scope.concerns(name)) {
+            // A shared lock can have very many holders, so only its oldest grants are listed.
             for (_, lease_id) in self.table().holders(lock).take(HOLDERS_SHOWN_MAX) {
                 if let Some(grant) = self.present_grant(lease_id) {
                     search.add(&grant);
+                    // The build number of a held grant is copied into its metadata.
+                    effort = effort.saturating_add(grant.metadata.scan_cost());
                 }
                 effort = effort.saturating_add(COST_PER_COPY);
             }

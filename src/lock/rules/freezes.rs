@@ -107,9 +107,10 @@ impl Machine {
     /// Describes what blocks a lock: its holders or, if it has none, the owners of its freezes.
     pub(crate) fn obstacles(&self, name: &LockName, lock: Option<&Lock>) -> Contention {
         let mut contention = self.contention(name, lock.unwrap_or(Lock::free()));
-        if contention.holders.is_empty() {
-            let freezes = self.freezes_over(name);
-            contention.holders = freezes.into_iter().map(|freeze| freeze.holder).collect();
+        if contention.holders.is_empty() && name.frozen().is_none() {
+            let freezes = self.table().freeze_index.over(name).take(HOLDERS_SHOWN_MAX);
+            contention.holders =
+                freezes.filter_map(|(_, lease_id)| self.holder(lease_id)).collect();
             contention.holder_count = count(contention.holders.len());
         }
         contention

@@ -7,12 +7,13 @@
 //! each other. A request for any one of multiple locks is evaluated per lock. A request for some
 //! number of them is skipped in all its queues once too few of its locks are unfrozen.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
 use crate::state::lock_table::Lock;
+use crate::state::queue::Queue;
 use crate::types::acquire_options::AcquireOptions;
 use crate::types::ids::{LeaseId, LockName, covers};
 use crate::types::limits::{CLAIMS_PASSED_AT_ONCE_MAX, PASSED_OVER_MAX, count};
@@ -39,6 +40,7 @@ impl Machine {
         if !self.has_freezes() {
             return NextWaiter::Waiter(front_id);
         }
+        // A queued lease always exists, so this returns early only after a bug.
         let Some(front) = self.live_lease(front_id) else { return NextWaiter::New };
 
         // Older feature levels skip no waiter. They rank the waiters that bypass a freeze first, so
@@ -49,10 +51,10 @@ impl Machine {
         }
 
         // Thousands of waiters may be queued on a frozen lock, so scan only those that can bypass a
-        // freeze.
+        // freeze. `None` stands for a request without a bypass. A ticket is the key of a waiter in
+        // the queue.
         if self.table().is_frozen(&front.name, None) {
-            let tickets = lock.extras().bypassing.iter();
-            let bypassing = tickets.filter_map(|ticket| lock.queue.get(*ticket).must_exist());
+            let bypassing = lock.extras().bypassing.iter().map(|(_, lease_id)| lease_id);
             return self.first_unblocked(bypassing, known_unblocked);
         }
 
@@ -95,7 +97,8 @@ impl Machine {
     }
 
     /// If a freeze blocks the waiter, returns how many locks of its request had to be checked to
-    /// find that out. Returns `None` if it is not blocked.
+    /// find that out. Returns `None` if it is not blocked. The scan of a queue uses that number to
+    /// bound its work.
     fn checks_until_blocked(&self, lease_id: LeaseId) -> Option<usize> {
         let lease = self.live_lease(lease_id)?;
         // An override bypasses all freezes.
@@ -131,10 +134,10 @@ impl Machine {
         self.table().is_frozen(&lease.name, lease.options()) && self.anchor_of(lease).is_none()
     }
 
-    /// Returns the tickets that are served first because the lock is frozen and their waiters can
-    /// bypass a freeze.
-    fn served_first<'a>(&self, lock: &'a Lock) -> &'a BTreeSet<u64> {
-        static NONE: BTreeSet<u64> = BTreeSet::new();
+    /// Returns the waiters that are served first because the lock is frozen and they can bypass a
+    /// freeze.
+    fn served_first<'a>(&self, lock: &'a Lock) -> &'a Queue {
+        static NONE: Queue = Queue::EMPTY;
         let bypassing = &lock.extras().bypassing;
         if bypassing.is_empty() || !self.rules().skips_blocked_waiters() {
             return &NONE;
@@ -149,20 +152,22 @@ impl Machine {
     /// Returns the waiters of a lock in the order in which they would currently be served.
     pub(crate) fn line<'a>(&'a self, lock: &'a Lock) -> impl Iterator<Item = LeaseId> + 'a {
         let served_first = self.served_first(lock);
-        let first = served_first.iter().filter_map(|ticket| lock.queue.get(*ticket).must_exist());
-        let others = lock.queue.iter().filter(|(ticket, _)| !served_first.contains(ticket));
-        first.chain(others.map(|(_, lease_id)| lease_id))
+        let others = lock.queue.iter().filter(|(ticket, _)| served_first.get(*ticket).is_none());
+        served_first.iter().chain(others).map(|(_, lease_id)| lease_id)
     }
 
     /// Returns the 1-based position of a ticket in the order of [`Self::line`].
     pub(crate) fn position(&self, lock: &Lock, ticket: u64) -> u64 {
         let served_first = self.served_first(lock);
-        if served_first.contains(&ticket) {
-            return count(served_first.range(..ticket).count()).saturating_add(1);
+        let position_among_first = served_first.position(ticket);
+        if served_first.get(ticket).is_some() {
+            return position_among_first;
         }
 
-        let overtaking = served_first.range(ticket..).count();
-        lock.queue.position(ticket).saturating_add(count(overtaking))
+        // Those that are ahead of the ticket anyway must not count twice.
+        let ahead = position_among_first.saturating_sub(1);
+        let overtaking = count(served_first.len()).saturating_sub(ahead);
+        lock.queue.position(ticket).saturating_add(overtaking)
     }
 
     /// Returns the next eligible waiter, if the lock is open and the waiter is compatible with its
@@ -215,9 +220,9 @@ impl Machine {
     }
 
     /// Re-evaluates the queues of the multi-lock requests that a new freeze blocks, because the
-    /// waiters behind them may now skip them. Single-lock waiters need no such pass: they are not
-    /// ahead of any waiter that the freeze lets through.
-    /// `covered` is the lock name or prefix that the freeze applies to.
+    /// waiters behind them may now skip them. `covered` is the lock name or prefix that the freeze
+    /// applies to. Single-lock waiters need no such pass: the freeze also blocks everyone behind
+    /// them, because requests that override freezes queue at the front.
     pub(crate) fn skip_blocked_requests(&mut self, covered: &str, ctx: &mut ApplyContext) {
         let mut claims_left = CLAIMS_PASSED_AT_ONCE_MAX;
         let mut affected: BTreeMap<LockName, SlotId> = BTreeMap::new();
@@ -225,7 +230,8 @@ impl Machine {
         for &first_id in &self.table().joint {
             let Some(group) = self.table().group(first_id) else { continue };
             if group.len() > claims_left {
-                // Too much work for one command. Let `Advance` rescan all locks with waiters.
+                // Too much work for one command. `thaw_all` lifts no freeze: it only lets later
+                // `Advance` commands rescan all locks with waiters.
                 self.thaw_all();
                 return;
             }

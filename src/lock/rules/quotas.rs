@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::rules::txn::{BypassedFreezes, KeyState, bytes_of};
+use crate::state::lock_table::Lock;
 use crate::state::quota_usage::{AccountUsage, QuotaItem, Usage};
 use crate::types::command::named::HolderId;
 use crate::types::command::{Account, Acquire, Mutation, Operation, Txn, TxnOp};
@@ -80,7 +81,8 @@ impl Machine {
         account: &Account,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        if let Some(limit) = self.exceeded_under(operation, account, ctx.rules) {
+        let exceeded_quota = self.exceeded_under(operation, account, ctx.rules);
+        if let Some(limit) = exceeded_quota {
             return Err(Rejection::OverQuota { limit });
         }
 
@@ -91,7 +93,8 @@ impl Machine {
         new_items.retain(|item| !self.exists(item));
         let subjects = operation.created_subjects(ctx.rules);
 
-        // The lease is charged only below, but a build number that it stores needs its account now.
+        // `subjects` are the leases or the session that the request would create. They are charged
+        // only below, but a build number that a lease stores needs its account now.
         ctx.new_lease = subjects.first().map(|first| (*first, account.id));
         let outcome = self.run_operation(operation, ctx);
         ctx.new_lease = None;
@@ -114,7 +117,8 @@ impl Machine {
 
     /// Returns the most that a request could add to its account, or `None` if it is a duplicate.
     /// The leader skips its checks for a duplicate, whose client needs the original result. Freezes
-    /// and builds are not included.
+    /// and builds are not included: the leader reserves a new freeze separately, and build numbers
+    /// are evicted at their limit.
     pub fn demand(&self, operation: &Operation, account: AccountId) -> Option<AccountUsage> {
         if self.is_duplicate(operation, self.rules()) {
             return None;
@@ -152,6 +156,7 @@ impl Machine {
             // here.
             let old_payload = match self.key_at(&op.name, &BypassedFreezes::None) {
                 KeyState::Held { attached, .. } => Some(&attached.payload),
+                // `Other` is a lock that is unavailable, but has no payload.
                 KeyState::Free | KeyState::Other(_) => None,
             };
             let effect = op.mutation.effect(old_payload);
@@ -203,7 +208,8 @@ impl Machine {
         exceeded(limit, usage.sessions, usize::from(adds_session))
     }
 
-    /// Returns the quota of leases if the request would exceed it. A hand-over never does.
+    /// Returns the quota of leases if the request would exceed it. A hand-over, which replaces one
+    /// lease with another, is not checked.
     fn exceeded_leases(
         &self,
         operation: &Operation,
@@ -306,7 +312,7 @@ impl Machine {
     fn new_leases_at_level_4(&self, account: AccountId, txn: &Txn) -> usize {
         // A put on a lock that the account already holds replaces or keeps that lease.
         let puts = txn.ops.iter().filter(|op| op.put().is_some());
-        puts.filter(|op| !self.is_held_by(account, &op.name)).count()
+        puts.filter(|op| !self.accounts_of_holders(&op.name).any(|id| id == Some(account))).count()
     }
 
     /// Whether the operation repeats an earlier one: by its request id, by the id of its first
@@ -332,11 +338,15 @@ impl Machine {
         }
     }
 
-    /// Whether any holder of the lock is charged to the account.
+    /// Whether the lock is held by a lease that is charged to the account. This is meant for leases
+    /// with a payload, which are exclusive, so it examines only the first of many shared holders.
     pub fn is_held_by(&self, account: AccountId, name: &LockName) -> bool {
-        let Some(lock) = self.locks().get(name) else { return false };
-        let mut holders = self.table().holders(lock);
-        holders.any(|(_, lease_id)| self.charged_to(&QuotaItem::Lease(lease_id)) == Some(account))
+        self.accounts_of_holders(name).next().flatten() == Some(account)
+    }
+
+    fn accounts_of_holders(&self, name: &LockName) -> impl Iterator<Item = Option<AccountId>> {
+        let holders = self.table().holders(self.locks().get(name).unwrap_or(Lock::free()));
+        holders.map(|(_, lease_id)| self.charged_to(&QuotaItem::Lease(lease_id)))
     }
 
     /// Whether the item exists in the current state.

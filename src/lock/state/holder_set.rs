@@ -2,6 +2,7 @@
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
+use core::ops::RangeBounds;
 
 use crate::collections::slab::SlotId;
 use crate::types::command::Mode;
@@ -143,10 +144,18 @@ impl HolderSet {
 
     /// Iterates over tokens and lease slots in token order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Token, SlotId)> {
+        self.range(..)
+    }
+
+    /// Like [`Self::iter`], for the tokens in a range.
+    pub(crate) fn range(
+        &self,
+        tokens: impl RangeBounds<Token>,
+    ) -> impl DoubleEndedIterator<Item = (Token, SlotId)> {
         let (one, many) = match self {
-            Self::None => (None, None),
-            Self::One(token, lease, _) => (Some((*token, *lease)), None),
-            Self::Many(shared) => (None, Some(&shared.members)),
+            Self::One(token, lease, _) if tokens.contains(token) => (Some((*token, *lease)), None),
+            Self::None | Self::One(..) => (None, None),
+            Self::Many(shared) => (None, Some(shared.members.range(tokens))),
         };
         let many = many.into_iter().flatten();
         one.into_iter().chain(many.map(|(token, (lease, _))| (*token, *lease)))

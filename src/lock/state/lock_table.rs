@@ -6,8 +6,8 @@
 //! because clients choose the names.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
-use alloc::collections::{BTreeMap, BTreeSet};
 use core::ops::RangeBounds;
 
 use serde::{Deserialize, Serialize};
@@ -82,8 +82,8 @@ pub(crate) struct LockExtras {
     /// and the map allocates space for eleven.
     pub(crate) builds: BTreeMap<Option<Pipeline>, Box<LockBuilds>>,
     pub(crate) build_index: BuildIndex,
-    /// The tickets of the waiters that can bypass a freeze.
-    pub(crate) bypassing: BTreeSet<u64>,
+    /// The waiters that can bypass a freeze. They are in the lock's queue too, with the same tickets.
+    pub(crate) bypassing: Queue,
 }
 
 static NO_EXTRAS: LockExtras = LockExtras {
@@ -98,7 +98,7 @@ static NO_EXTRAS: LockExtras = LockExtras {
     deferred_at: None,
     builds: BTreeMap::new(),
     build_index: BuildIndex::EMPTY,
-    bypassing: BTreeSet::new(),
+    bypassing: Queue::EMPTY,
 };
 
 impl Lock {

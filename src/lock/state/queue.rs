@@ -62,7 +62,7 @@ pub(crate) fn may_inherit(own: u64, superseded: u64) -> bool {
 
 /// The wait queue of one lock in the state machine: higher priorities first, and in arrival order
 /// within a priority.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Queue {
     /// `None` if the queue is empty, which is the common case.
     waiters: Option<Box<Waiters>>,
@@ -70,7 +70,7 @@ pub(crate) struct Queue {
 
 /// The storage of a lock's non-empty wait queue in the state machine. Waiters are kept in blocks,
 /// ordered by priority and then by arrival.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Waiters {
     len: usize,
     /// Keyed by a lower bound on the block's tickets, which is above all tickets of earlier blocks.
@@ -158,7 +158,8 @@ impl Queue {
             }
             Some((lower_bound, block)) => {
                 // Split the full block at the ticket. An append thus starts a new block, so a queue
-                // that only grows has full blocks.
+                // that only grows has full blocks. The front part may now be short enough to merge
+                // with a neighbour.
                 let mut new_block = block.split_off(&ticket);
                 new_block.insert(ticket, lease_id);
                 let lower_bound = *lower_bound;
@@ -211,6 +212,12 @@ impl Queue {
     /// Tickets and waiters in queue order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, LeaseId)> {
         self.blocks().flatten().map(|(ticket, lease_id)| (*ticket, *lease_id))
+    }
+
+    /// Like [`Self::iter`], without the tickets below `first`.
+    pub(crate) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, LeaseId)> {
+        let waiters = self.blocks().flat_map(move |block| block.range(first..));
+        waiters.map(|(ticket, lease_id)| (*ticket, *lease_id))
     }
 }
 
@@ -283,6 +290,7 @@ mod tests {
                 prop_assert_eq!(queue.is_empty(), ordered.is_empty());
                 prop_assert_eq!(queue.len(), ordered.len());
                 prop_assert!(queue.iter().eq(ordered.iter().map(|(ticket, id)| (*ticket, *id))));
+                prop_assert!(queue.iter_from(ticket).eq(queue.iter().filter(|(other, _)| *other >= ticket)));
                 prop_assert_eq!(queue.get(ticket), ordered.get(&ticket).copied());
                 prop_assert_eq!(queue.position(ticket), count(ordered.range(..ticket).count()) + 1);
                 let next = ordered.range(..1 << RANK_BITS).next_back().map_or(0, |(last, _)| last + 1);

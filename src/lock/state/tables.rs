@@ -116,7 +116,8 @@ impl Tables {
                     let is_same_grant =
                         self.leases.at(first).is_some_and(|first| first.shares(lease));
                     if is_same_grant && let Some(first_id) = self.leases.id_at(first) {
-                        // The lowest id represents the grant, whatever the order of insertion.
+                        // `holders` has the lowest lease id of the grant and `shares` has the
+                        // others, whatever the order of insertion.
                         self.shares.entry(held.token).or_default().insert(first_id.max(lease_id));
                         if lease_id < first_id {
                             lock.holders.replace(held.token, slot_id);
@@ -130,6 +131,7 @@ impl Tables {
             return false;
         }
 
+        // A claim for permits is counted, and the first one sets the lock's permit limit.
         lock.join_pool(lease.mode);
         if lease.request_id.is_some() {
             self.requests.insert(slot_id, |slot_id| request_id_at(&self.leases, slot_id));
@@ -144,7 +146,7 @@ impl Tables {
         }
         // Waiters that can bypass a freeze are indexed, so that a frozen queue needs no full scan.
         if let Some(ticket) = lease.bypassing() {
-            lock.update_extras(|extras| extras.bypassing.insert(ticket));
+            lock.update_extras(|extras| extras.bypassing.insert(ticket, lease_id));
         }
         self.payload_bytes = self.payload_bytes.saturating_add(lease.payload_bytes());
 
@@ -161,6 +163,7 @@ impl Tables {
             }
             LeaseState::Held(held) => {
                 lock.record_token(Some(held.token));
+                // A kept lease holds its lock after a failure, until a client releases it.
                 if lease.is_kept() {
                     self.kept.insert((lease.name.clone(), held.token, lease_id));
                 }
@@ -213,13 +216,15 @@ impl Tables {
                 lock.change_builds(lease.pipeline(), |builds| builds.waiting.remove(&waiting));
             }
             if let Some(ticket) = lease.bypassing() {
-                lock.update_extras(|extras| extras.bypassing.remove(&ticket));
+                lock.update_extras(|extras| extras.bypassing.remove(ticket));
             }
         }
 
         match &lease.state {
             LeaseState::Waiting(waiting) => {
                 self.waiting_count = self.waiting_count.saturating_sub(1);
+                // `attached` has the waiters that are presumed connected, and `joint` the first
+                // lease of each request that needs multiple locks atomically.
                 self.attached.remove(&lease_id);
                 if lease.is_joint() {
                     self.joint.remove(&lease_id);
@@ -229,12 +234,14 @@ impl Tables {
                 }
             }
             LeaseState::Held(held) => {
+                // A kept lease holds its lock after a failed job, until a client releases it.
                 if lease.is_kept() {
                     self.kept.remove(&(lease.name.clone(), held.token, lease_id));
                 }
                 if let Some(shares) = self.shares.get_mut(&held.token) {
-                    // The grant continues under its other leases. If this lease is not among the
-                    // shares, it was in the holder set, where the next lowest id replaces it.
+                    // The grant continues under its other leases. The holder set has the lease with
+                    // the lowest id, and `shares` has the rest. If the former leaves, the next
+                    // lowest id replaces it.
                     if !shares.remove(&lease_id)
                         && let Some(successor) = shares.pop_first()
                         && let Some(lock) = lock

@@ -6,6 +6,7 @@ mod blocked_waiters;
 mod encoding;
 mod generator;
 mod history_eviction;
+mod incremental_queries;
 mod log_oracle;
 mod pagination;
 mod random_runs;

@@ -47,8 +47,8 @@ impl LeaderService {
                 // the lock-delay that the grant has left behind. A release of all holders can, so
                 // it is used if the lock has had no holder since. Unlike the single command, that
                 // check is not atomic.
-                let is_older = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
-                if is_older && lock_delay.is_some() && self.is_left_closed(name, *token) {
+                let is_below_level = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
+                if is_below_level && lock_delay.is_some() && self.is_left_closed(name, *token) {
                     return self.execute(&with_target(command, ForceTarget::All)).await;
                 }
                 self.execute(command).await
@@ -65,7 +65,8 @@ impl LeaderService {
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
         // Read before the first command, which may grant the lock to waiters that must keep it.
-        let latest_token = self.tokens_of(name).pop();
+        let latest_token =
+            self.replicator.with_machine(|machine| machine.tokens_of(name).next_back());
         let mut response = self.execute(command).await?;
         // A rejected command has ended nothing, and leaves nothing to continue.
         let ResponseBody::Outcome(Outcome::ForceReleased(ended)) = &mut response.body else {
@@ -76,17 +77,17 @@ impl LeaderService {
         let reported_max = RESPONSE_BYTES_MAX / (name.as_str().len() + ENDED_BYTES);
         loop {
             // A higher token was granted after the request arrived.
-            let commands: Vec<Command> = self
-                .tokens_of(name)
-                .into_iter()
-                .filter(|token| latest_token.is_some_and(|latest| *token <= latest))
-                .take(RELEASE_BATCH_SIZE)
-                .map(|token| with_target(command, ForceTarget::Token(token)))
-                .collect();
+            let commands: Vec<Command> = self.replicator.with_machine(|machine| {
+                let tokens =
+                    machine.tokens_of(name).take_while(|token| Some(*token) <= latest_token);
+                let batch = tokens.take(RELEASE_BATCH_SIZE);
+                batch.map(|token| with_target(command, ForceTarget::Token(token))).collect()
+            });
             if commands.is_empty() {
                 return Ok(response);
             }
 
+            // The state machine never rejects a release by token, so each round makes progress.
             for result in self.propose_in_order(commands).await {
                 // The first command was applied, so no error may claim that nothing was.
                 let outcome = result.map_err(|error| ServiceError::unknown(&error.to_string()))?;
@@ -103,11 +104,6 @@ impl LeaderService {
     fn is_left_closed(&self, name: &LockName, token: Token) -> bool {
         let lock = self.replicator.with_machine(|machine| machine.lock(name, 0, 0));
         lock.holder_count == 0 && lock.last_token == Some(token) && lock.closed_until.is_some()
-    }
-
-    /// Returns the fencing tokens of the lock's current grants, in ascending order.
-    fn tokens_of(&self, name: &LockName) -> Vec<Token> {
-        self.replicator.with_machine(|machine| machine.tokens_of(name))
     }
 }
 

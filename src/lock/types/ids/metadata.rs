@@ -15,14 +15,16 @@ use crate::types::limits::METADATA_BYTES_MAX;
 
 /// Initial capacity for packing. The subject and the run of a workload usually fit.
 const USUAL_BYTES: usize = 128;
+/// Reading this many packed bytes takes about as long as visiting a lock.
+const BYTES_PER_VISIT: usize = 32;
 
 /// Key-value strings that a holder shows to other clients, such as a job URL or a host name. At
 /// most 4 KiB in total. It is persisted and sent to peers as a map.
 ///
 /// Every lease of the CLI and of a workload has one or two entries, for which a `BTreeMap` would
 /// allocate about 700 bytes. The entries are therefore packed into one string, in key order. Each key
-/// and value follows a character whose code is its length in bytes: `{"job": "17"}` is packed as
-/// `"\u{3}job\u{2}17"`.
+/// and value follows a character whose code is its length in bytes, and the last character is the
+/// sum of these lengths: `{"job": "17"}` is packed as `"\u{3}job\u{2}17\u{5}"`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Metadata(Option<Arc<str>>);
 
@@ -34,20 +36,32 @@ impl Metadata {
 
     /// The entries in key order.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
-        let mut rest = self.0.as_deref().unwrap_or_default();
+        let mut characters = self.packed().chars();
+        let _total_length = characters.next_back();
+        let mut rest = characters.as_str();
         core::iter::from_fn(move || Some((unpack(&mut rest)?, unpack(&mut rest)?)))
     }
 
     /// Returns the total length of all keys and values.
     pub(crate) fn bytes(&self) -> usize {
-        self.entries().map(|(key, value)| key.len().saturating_add(value.len())).sum()
+        self.packed().chars().next_back().map_or(0, |total_length| total_length as usize)
+    }
+
+    /// Returns the effort of reading all entries, of which there may be two thousand, relative to
+    /// that of visiting a lock or a grant. Incremental queries count it towards their work limit.
+    pub(crate) fn scan_cost(&self) -> usize {
+        self.packed().len() / BYTES_PER_VISIT
+    }
+
+    fn packed(&self) -> &str {
+        self.0.as_deref().unwrap_or_default()
     }
 
     /// Returns a copy with one entry added or replaced.
     pub fn with(&self, key: &str, value: &str) -> Result<Self, ValidationError> {
-        let mut entries = BTreeMap::from(self.clone());
-        entries.insert(key.into(), value.into());
-        entries.try_into()
+        let before = self.entries().take_while(|(other, _)| *other < key);
+        let after = self.entries().skip_while(|(other, _)| *other <= key);
+        pack(before.chain([(key, value)]).chain(after))
     }
 
     /// Returns the value of an entry.
@@ -57,11 +71,26 @@ impl Metadata {
 
     /// Returns a copy without the entry for `key`.
     pub(crate) fn without(&self, key: &str) -> Self {
-        let mut entries = BTreeMap::from(self.clone());
-        entries.remove(key);
         // Fewer entries than those of a valid value are valid too.
-        entries.try_into().unwrap_or_default()
+        pack(self.entries().filter(|(other, _)| *other != key)).unwrap_or_default()
     }
+}
+
+/// Packs entries that are in key order.
+fn pack<'a>(
+    entries: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Result<Metadata, ValidationError> {
+    let mut packer = MetadataPacker::default();
+    for (key, value) in entries {
+        packer.push(key);
+        packer.push(value);
+    }
+    packer.finish()
+}
+
+/// Returns the character that stands for a length. Every length within the limit has one.
+fn length_character(length: usize) -> Option<char> {
+    char::from_u32(u32::try_from(length).ok()?)
 }
 
 /// Removes the first key or value from packed entries.
@@ -85,9 +114,9 @@ impl MetadataPacker {
     fn push(&mut self, text: &str) {
         self.bytes = self.bytes.saturating_add(text.len());
 
-        // Beyond the limit, `finish` reports the error. Within it, every length is a valid `char`.
+        // Beyond the limit, `finish` reports the error.
         if self.bytes <= METADATA_BYTES_MAX
-            && let Some(length) = u32::try_from(text.len()).ok().and_then(char::from_u32)
+            && let Some(length) = length_character(text.len())
         {
             self.packed.reserve(USUAL_BYTES.saturating_sub(self.packed.len()));
             self.packed.push(length);
@@ -96,7 +125,7 @@ impl MetadataPacker {
     }
 
     fn finish(self) -> Result<Metadata, ValidationError> {
-        let Self { packed, bytes } = self;
+        let Self { mut packed, bytes } = self;
         if bytes > METADATA_BYTES_MAX {
             return Err(ValidationError(format!(
                 "metadata must be at most {METADATA_BYTES_MAX} bytes long, got {bytes}"
@@ -106,6 +135,7 @@ impl MetadataPacker {
         if packed.is_empty() {
             return Ok(Metadata(None));
         }
+        packed.extend(length_character(bytes));
         Ok(Metadata(Some(packed.into())))
     }
 }
@@ -114,12 +144,7 @@ impl TryFrom<BTreeMap<String, String>> for Metadata {
     type Error = ValidationError;
 
     fn try_from(map: BTreeMap<String, String>) -> Result<Self, ValidationError> {
-        let mut packer = MetadataPacker::default();
-        for (key, value) in &map {
-            packer.push(key);
-            packer.push(value);
-        }
-        packer.finish()
+        pack(map.iter().map(|(key, value)| (key.as_str(), value.as_str())))
     }
 }
 
@@ -220,7 +245,17 @@ mod tests {
         fn packed_entries_equal_the_map(map in btree_map("(?s).{0,40}", "(?s).{0,100}", 0..6)) {
             let metadata = Metadata::try_from(map.clone()).expect("the size is below the limit");
             prop_assert!(metadata.entries().eq(map.iter().map(|(k, v)| (k.as_str(), v.as_str()))));
+            prop_assert_eq!(metadata.bytes(), map.iter().map(|(k, v)| k.len() + v.len()).sum::<usize>());
             prop_assert_eq!(BTreeMap::from(metadata), map);
+        }
+
+        #[test]
+        fn changes_equal_those_of_the_map(mut map in btree_map("[a-c]{0,2}", ".{0,3}", 0..6), key in "[a-c]{0,2}") {
+            let metadata = Metadata::try_from(map.clone()).expect("the size is below the limit");
+            map.insert(key.clone(), "new".into());
+            prop_assert_eq!(metadata.with(&key, "new").ok(), Metadata::try_from(map.clone()).ok());
+            map.remove(&key);
+            prop_assert_eq!(Some(metadata.without(&key)), Metadata::try_from(map).ok());
         }
     }
 

@@ -163,7 +163,8 @@ impl<T> Wait<T> {
 
     /// Passes a queue snapshot to the tracker at `index`, and returns the event to send, if any.
     fn on_snapshot(&mut self, index: usize, snapshot: &QueueSnapshot) -> Option<QueuedEvent> {
-        let is_queued = |lease_id: &LeaseId| snapshot.position(*lease_id).is_some();
+        let positions = Arc::clone(&self.app.service.queue_positions);
+        let is_queued = |lease_id: &LeaseId| positions.position(snapshot, *lease_id).is_some();
         if !is_queued(&self.trackers[index].lease_id) {
             self.adopt_original_lease_ids();
 
@@ -214,7 +215,7 @@ impl PositionTracker {
     /// Returns a `queued` event if the position or the freezes have changed since the last event.
     fn event(&mut self, app: &App, snapshot: &QueueSnapshot) -> Option<QueuedEvent> {
         // The request is missing if it is not queued yet on this node, or has left the queue.
-        let position = snapshot.position(self.lease_id)?;
+        let position = app.service.queue_positions.position(snapshot, self.lease_id)?;
         let current = Some((position, snapshot.frozen_by.clone()));
         if self.last_sent == current {
             return None;

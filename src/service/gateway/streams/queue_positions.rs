@@ -1,9 +1,9 @@
 //! Publishes queue positions to the streams of waiting clients.
 //!
 //! Recomputing every position after each grant would be expensive for a long queue. Instead, one
-//! task per watched lock polls its queue every second, and wakes the streams only if the queue or a
-//! freeze has changed. Positions come from the local state, even on a follower, and are only
-//! displayed.
+//! task per watched lock polls it every second, and wakes the streams only if the lock or a freeze
+//! has changed. Each stream then reads its own position, so that the waiters without a stream cost
+//! nothing. Positions come from the local state, even on a follower, and are only displayed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::HOLDERS_SHOWN_MAX;
-use oarlock_core::query::LockView;
+use oarlock_core::query::{LeaseView, LockView};
 use tokio::sync::watch;
 
 use crate::replicator::Replicator;
@@ -26,14 +26,6 @@ pub struct QueueSnapshot {
     pub view: LockView,
     /// The tokens of the freezes that cover the lock.
     pub frozen_by: Vec<Token>,
-    positions: HashMap<LeaseId, u64>,
-}
-
-impl QueueSnapshot {
-    /// Returns the position of a lease, where 1 is next, or `None` if it is not queued.
-    pub fn position(&self, lease_id: LeaseId) -> Option<u64> {
-        self.positions.get(&lease_id).copied()
-    }
 }
 
 type Sender = watch::Sender<Arc<QueueSnapshot>>;
@@ -79,6 +71,19 @@ impl QueuePositions {
         receiver
     }
 
+    /// Returns the current position of a lease in the queue of the snapshot's lock, where 1 is next.
+    /// Returns `None` if it is not queued there, or is newer than the snapshot.
+    pub fn position(&self, snapshot: &QueueSnapshot, lease_id: LeaseId) -> Option<u64> {
+        let (lease, now) =
+            self.replicator.with_machine(|machine| (machine.lease(lease_id), machine.now()));
+        let LeaseView::Waiting { name, position, waiting_ms, .. } = lease else { return None };
+
+        // An older snapshot may show holders that the waiter has never waited for.
+        let is_described =
+            name == snapshot.view.name && waiting_ms >= now.ms_since(snapshot.view.now);
+        is_described.then_some(position)
+    }
+
     /// Polls a queue and wakes its streams if it has changed. If no stream is left, removes the
     /// queue and returns false.
     fn update(&self, name: &LockName) -> bool {
@@ -92,7 +97,9 @@ impl QueuePositions {
         }
 
         sender.send_if_modified(|published| {
-            let has_changed = published.positions != current.positions
+            // A waiter that joins the grant of its named holder leaves the queue without a revision.
+            let has_changed = published.view.revision != current.view.revision
+                || published.view.queue_length != current.view.queue_length
                 || published.frozen_by != current.frozen_by;
             if has_changed {
                 *published = Arc::new(current);
@@ -110,7 +117,6 @@ impl QueuePositions {
                 .iter()
                 .map(|freeze| freeze.holder.token)
                 .collect(),
-            positions: machine.queue(name).into_iter().zip(1..).collect(),
         })
     }
 }
