@@ -69,8 +69,8 @@ bench-counts *arguments:
     tests/perf/counts/run "$@"
 
 # `--counts` counts instructions per operation with valgrind, and fails above 1.05 times the baseline.
-# `--steps` measures the slowest command with ten million leases, which need 8 GiB of memory, and fails
-# above 5 ms. src/lock/benches/core/main.rs lists the other arguments.
+# `--steps` measures the slowest command or query with ten million leases, which need 8 GiB of memory, and
+# fails above 5 ms. src/lock/benches/core/main.rs lists the other arguments.
 # Check the lock state machine for performance regressions.
 bench-core *arguments:
     cargo bench --locked -p oarlock-core --bench core -- {{ if arguments == "" { "--counts" } else { arguments } }}

@@ -15,6 +15,7 @@ mod files;
 mod imports;
 mod layers;
 mod pages;
+mod queries;
 mod sizes;
 mod text;
 mod tree;

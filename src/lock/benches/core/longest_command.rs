@@ -1,8 +1,12 @@
-//! Measures the longest single command in a state machine with millions of leases.
+//! Measures the longest single command or query in a state machine with millions of leases.
 //!
 //! All nodes apply the same commands and serve no client meanwhile, so this is how long one client
 //! can stall the others. Each command is measured in CPU time, which other processes do not
 //! inflate. Each case is at or near the worst that the limits allow.
+//!
+//! A query stalls one node in the same way, and is measured by [`queries`].
+
+mod queries;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +30,7 @@ use crate::workload::{acquire, lease_id, name, own_ttl, session_id};
 
 /// The default and maximum number of leases in the state machine.
 const LEASES: u64 = 10_000_000;
-/// The target for the longest command.
+/// The target for the longest command or query.
 const GOAL: Duration = Duration::from_millis(5);
 const HOUR_MS: u64 = 3_600_000;
 /// The grace period of waiters, and the TTL of the sessions that must expire.
@@ -89,14 +93,19 @@ impl Bench {
         let entry = Entry { level: LEVEL, wall_ms: 1_700_000_000_000, commands };
         let began = cpu_time();
         let applied = self.machine.apply(&entry).expect("the level is known");
-        let took = cpu_time().saturating_sub(began);
-        let (longest, count) = self.longest.entry(what).or_default();
-        (*longest, *count) = ((*longest).max(took), *count + 1);
+        self.record(what, began);
         // The state store flushes rows in separate batches, so this is not measured.
         if self.machine.changed_row_count() > 4_096 {
             std::hint::black_box(self.machine.take_changes());
         }
         applied.outcomes.into_iter().next().expect("the command has an outcome")
+    }
+
+    /// Records a step that began at this CPU time and has just ended.
+    fn record(&mut self, what: &'static str, began: Duration) {
+        let took = cpu_time().saturating_sub(began);
+        let (longest, count) = self.longest.entry(what).or_default();
+        (*longest, *count) = ((*longest).max(took), *count + 1);
     }
 
     /// Applies `Advance` until nothing is due, as the leader does.
@@ -262,6 +271,7 @@ impl Bench {
         }
         // The session's own lock has a waiter, so deadlock detection cannot be skipped.
         self.take("join a queue", "circle-0", HOUR_MS, day());
+        self.query_decisions("circle-1", sessions[0]);
         let what = "search for a deadlock";
         self.take(what, "circle-1", HOUR_MS, LeaseLifetime::Session(sessions[0]));
     }
@@ -378,6 +388,7 @@ impl Bench {
             );
         }
         self.put("put 256 keys under 1,000 freezes, and hold 128", "cold/keys/", 2 * half);
+        self.query_freezes("cold/");
         self.release("release a frozen lock for which 500 requests wait", one);
         for freeze in freezes {
             self.release("lift a freeze", freeze);
@@ -422,11 +433,12 @@ impl Bench {
     }
 }
 
-/// Prints the longest command of each kind. Returns whether all of them meet [`GOAL`].
+/// Prints the longest command or query of each kind. Returns whether all of them meet [`GOAL`].
 pub(crate) fn report(leases: Option<u64>) -> bool {
     let leases = leases.unwrap_or(LEASES).min(LEASES);
     let (machine, now, longest) = (Machine::new(), LeaseTime(1_000_000), BTreeMap::new());
     let mut bench = Bench { machine, now, fresh: LEASES, longest };
+    bench.query_history();
     // Leave capacity for the several hundred thousand leases that the cases create.
     bench.ordinary(leases - leases / 10);
     bench.expiries();
@@ -437,9 +449,10 @@ pub(crate) fn report(leases: Option<u64>) -> bool {
     bench.sessions();
     bench.freezes();
     bench.builds();
+    bench.query_crowds();
     let mut all: Vec<_> = bench.longest.iter().collect();
     all.sort_unstable_by_key(|(_, (longest, _))| std::cmp::Reverse(*longest));
-    println!("longest command beside {leases} leases, in CPU time");
+    println!("longest command or query beside {leases} leases, in CPU time");
     for (what, (longest, count)) in &all {
         println!("{what:<64} {:>9.3} ms of {count:>8}", longest.as_secs_f64() * 1_000.0);
     }

@@ -11,7 +11,7 @@
 //! | `--scale` | prints the cost of a million sessions |
 //! | `--held` | prints the memory of a held lock |
 //! | `--request-ids [N] [--random]` | prints the cost of N finished requests per second |
-//! | `--steps [N]` | prints the longest single command with N leases (default: ten million) |
+//! | `--steps [N]` | prints the longest single command or query with N leases (default: ten million) |
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for who runs it")]
 
