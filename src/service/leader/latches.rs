@@ -10,6 +10,9 @@
 //!  gateway computes again                   -> leader: `resume` the latches, propose
 //! ```
 //!
+//! A plain transaction, which is never computed again, waits for its turn too. It shares the latch
+//! with its neighbours in the queue, because a crowd would otherwise need one log entry each.
+//!
 //! Latches provide fairness only. Safety does not depend on them, because the state machine checks
 //! every precondition. Parked latches can therefore simply time out.
 
@@ -18,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::ids::LockName;
-use tokio::sync::{Mutex as FairMutex, OwnedMutexGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 /// Maximum time that latches stay parked while a gateway recomputes. Other writers of these locks
@@ -27,6 +30,9 @@ pub(super) const PARK_TIMEOUT: Duration = Duration::from_millis(200);
 /// The same, for a gateway whose previous latches have timed out. On a busy node, a script can wait
 /// longer than [`PARK_TIMEOUT`] for a thread, and would lose every conflict.
 pub(super) const SLOW_PARK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The permits of a latch. An exclusive holder takes all of them, and a shared holder one.
+const ALL_PERMITS: u32 = 1 << 20;
 
 /// The leader's latches: those that are held or contended, and those parked for a gateway.
 #[derive(Debug, Clone, Default)]
@@ -37,8 +43,8 @@ pub(super) struct LatchManager(Arc<Mutex<LatchTable>>);
 /// transaction.
 #[derive(Debug, Default)]
 struct LatchTable {
-    /// A FIFO mutex for each lock whose latch is held or awaited.
-    queues: BTreeMap<LockName, Arc<FairMutex<()>>>,
+    /// A FIFO semaphore for each lock whose latch is held or awaited.
+    queues: BTreeMap<LockName, Arc<Semaphore>>,
     parked: BTreeMap<u64, LatchGuard>,
     last_id: u64,
 }
@@ -52,7 +58,7 @@ pub(super) struct LatchGuard(Vec<Latch>);
 #[derive(Debug)]
 struct Latch {
     name: LockName,
-    guard: Option<OwnedMutexGuard<()>>,
+    guard: Option<OwnedSemaphorePermit>,
     latches: LatchManager,
 }
 
@@ -61,23 +67,30 @@ impl LatchManager {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Acquires the latches on all of these locks. They are always acquired in name order, which
-    /// prevents deadlocks.
+    /// Acquires the latches on all of these locks exclusively.
     pub(super) async fn acquire(&self, names: BTreeSet<&LockName>) -> LatchGuard {
+        self.acquire_permits(names, ALL_PERMITS).await
+    }
+
+    /// Latches are always acquired in name order, which prevents deadlocks.
+    async fn acquire_permits(&self, names: BTreeSet<&LockName>, permits: u32) -> LatchGuard {
+        let new_queue = || Arc::new(Semaphore::new(ALL_PERMITS as usize));
         let mut held = Vec::with_capacity(names.len());
         for name in names {
             // Created before the await, so that its `Drop` cleans up the queue if the request is
             // cancelled.
             let mut latch = Latch { name: name.clone(), guard: None, latches: self.clone() };
-            let queue = Arc::clone(self.table().queues.entry(name.clone()).or_default());
-            latch.guard = Some(queue.lock_owned().await);
+            let queue =
+                Arc::clone(self.table().queues.entry(name.clone()).or_insert_with(new_queue));
+            // This fails only for a semaphore that was closed, which none ever is.
+            latch.guard = queue.acquire_many_owned(permits).await.ok();
             held.push(latch);
         }
         LatchGuard(held)
     }
 
-    /// Like [`LatchManager::acquire`], but only for the locks that are currently latched. Returns
-    /// `None` if there are none.
+    /// Acquires shared latches on those of these locks that are currently latched. Returns `None`
+    /// if there are none.
     pub(super) async fn acquire_contended<'a>(
         &self,
         names: impl Iterator<Item = &'a LockName>,
@@ -94,7 +107,7 @@ impl LatchManager {
         }
 
         // Boxed, so that it does not enlarge the future of every command.
-        Some(Box::pin(self.acquire(contended)).await)
+        Some(Box::pin(self.acquire_permits(contended, 1)).await)
     }
 
     /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
@@ -177,5 +190,27 @@ mod tests {
         drop(third.await);
         assert!(latches.resume(id).is_none());
         assert!(latches.acquire_contended(locks.iter()).await.is_none(), "no queue is left");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn plain_transactions_share_a_latch_in_their_turn() {
+        let (latches, locks) = (LatchManager::default(), names(&["a"]));
+        let first = latches.acquire(locks.iter().collect()).await;
+        let mut plain = pin!(futures_util::future::join(
+            latches.acquire_contended(locks.iter()),
+            latches.acquire_contended(locks.iter())
+        ));
+        let mut last = pin!(latches.acquire(locks.iter().collect()));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(plain.as_mut().poll(&mut context).is_pending());
+        assert!(last.as_mut().poll(&mut context).is_pending());
+
+        drop(first);
+        let Poll::Ready(both) = plain.as_mut().poll(&mut context) else {
+            panic!("the plain transactions wait for each other")
+        };
+        assert!(last.as_mut().poll(&mut context).is_pending());
+        drop(both);
+        assert!(last.as_mut().poll(&mut context).is_ready());
     }
 }

@@ -13,6 +13,10 @@
 //! checks this, so a result never depends on a stale read. After a conflict, the leader returns the
 //! current state and latches the keys until the closure has run again.
 //!
+//! A first run that finds all its keys free takes no latches. That is how a lock is acquired, and
+//! all its waiters may try at once. The losers have nothing to write, but latches would make them
+//! find that out one after another, and the winner's release would wait behind them.
+//!
 //! A transaction has at most 256 keys, but Redisson renews more with one script: each of its 100
 //! read locks has a key for every thread that holds it. Such a closure ([`TxnDecision::Renews`]) is
 //! committed in parts. It runs on one linearizable read, and takes effect as if it had preceded the
@@ -170,15 +174,17 @@ impl Service {
         let copy_of = |txn: &Txn| (may_be_denied || outlives_client(txn)).then(|| txn.clone());
         let copies: Vec<Option<Txn>> = txns.iter().map(copy_of).collect();
         let request = RpcRequest::ProposeAll(txns.into_iter().map(Command::from).collect());
-        let stops = request.disconnect_policy() != DisconnectPolicy::Continue;
+        let stops_on_disconnect = request.disconnect_policy() != DisconnectPolicy::Continue;
         let mut results = batch::split_response(self.call_as(context, request).await, count).body;
 
         // A batch that was stopped unsent fails with `NoLeader`. A transaction that outlives its
-        // client, such as a release by value, must be sent even then.
-        let has_stopped = stops && context.is_cancelled();
+        // client, such as one that releases a key only if it has a given value, must be sent even
+        // then.
+        let has_stopped = stops_on_disconnect && context.is_cancelled();
         for (copy, result) in copies.into_iter().zip(&mut results) {
             let Some(txn) = copy else { continue };
             let was_dropped = has_stopped && *result == Err(ServiceError::NoLeader);
+            // `needs_own_rpc` detects the denial, which another transaction may have caused.
             if batch::needs_own_rpc(result) || (was_dropped && outlives_client(&txn)) {
                 *result = self.propose_txn(context, txn).await;
             }
@@ -273,6 +279,7 @@ impl Service {
                         names.remove(name);
                         Arc::make_mut(&mut keys).views.remove(name);
                     }
+                    // This is the highest limit. Feature levels below 5 allow fewer keys.
                     if keys.views.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
                         return Ok(Err(Rejection::TransactInvalid));
                     }
@@ -314,7 +321,8 @@ impl Service {
     }
 
     /// Proposes writes in one transaction, on the precondition that all keys are unchanged.
-    /// After `Conflict(None)`, the caller must read the keys again. `Conflict(Some(_))` has them.
+    /// After `Conflict(None)`, the caller must read the keys again. `Conflict(Some(_))` has them. A
+    /// latch is a mutex on a key at the leader, which lets competing transactions take turns.
     async fn commit(
         &self,
         context: &RequestContext,
@@ -323,7 +331,14 @@ impl Service {
         progress: &mut Progress,
     ) -> Result<Commit, ServiceError> {
         let command = as_command(keys, writes);
-        let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
+        // A crowd may race for a free lock; see the module comment.
+        let is_race = keys.age == ReadFreshness::Any
+            && keys.views.values().all(|view| *view == KeyView::Free);
+        let response = if is_race {
+            self.send(context, typed::latched_txn(RpcRequest::Propose(command))).await?
+        } else {
+            self.transact_latched(context, progress.latch_id.take(), command).await?
+        };
 
         let latched = match response.body {
             // The leader returns the current state, and keeps the keys latched for the retry.
@@ -334,7 +349,8 @@ impl Service {
                 Some(KeySnapshot { views, now: response.now, age: ReadFreshness::Leader })
             }
             LatchedTxnResult::Applied(outcome) => match as_transacted(outcome) {
-                // The transaction was proposed without latches, and a precondition has failed.
+                // A precondition has failed in a plain proposal, the fallback for a leader without
+                // latches. Such a response does not include the current state.
                 Outcome::Rejected(Rejection::Unexpected { .. }) => None,
                 Outcome::Rejected(rejection) => return Ok(Commit::Rejected(rejection)),
                 outcome => return Ok(Commit::Applied { first_token: first_token(&outcome) }),
@@ -352,10 +368,11 @@ impl Service {
 
     /// Commits TTLs in as many transactions as they need.
     ///
-    /// Among hundreds of keys, some change all the time, and a new run of the closure can outlast
-    /// the leader's latches. A part that conflicts is therefore proposed again at once, without the
-    /// TTLs that are no longer [valid](RenewalStatus).
-    /// Returns `Conflict(None)` if the closure that has chosen the TTLs must run again.
+    /// Among hundreds of keys, some change all the time, and a new run of the read-modify-write
+    /// closure can outlast the latches, with which the leader reserves the keys after a conflict. A
+    /// part that conflicts is therefore proposed again at once, without the TTLs that are no longer
+    /// [valid](RenewalStatus). Returns `Conflict(None)` if the closure that has chosen the TTLs
+    /// must run again.
     async fn renew(
         &self,
         context: &RequestContext,
@@ -380,6 +397,7 @@ impl Service {
                 let writes = WriteSet { by_name: part.clone(), ..WriteSet::default() };
                 match self.commit(context, &expected, writes, progress).await? {
                     Commit::Applied { .. } => break,
+                    // The leader has latched the keys, and has returned their current state.
                     Commit::Conflict(Some(latched)) => expected = latched,
                     failure @ (Commit::Conflict(None) | Commit::Rejected(_)) => return Ok(failure),
                 }
@@ -495,7 +513,7 @@ enum RenewalStatus {
 
 /// Decides whether the TTL in `mutation`, which was chosen for a key as it was `read`, still
 /// applies to the key as it is `now`, `elapsed_ms` later. `Outdated` means that it must be chosen
-/// again.
+/// again, and `Superseded` that it no longer needs to be written.
 fn renewal_status(
     read: Option<&KeyView>,
     now: Option<&KeyView>,
@@ -585,13 +603,15 @@ fn as_command(keys: &KeySnapshot, mut writes: WriteSet) -> Command {
         ops.push(TxnOp { name: name.clone(), precondition, mutation });
     }
 
-    // A key that was not read can be released in any state, but must be held to be written.
+    // A closure may release a key without reading it, or update it if it is held. To create a key,
+    // it must have read it.
     for (name, mutation) in writes.by_name {
         let precondition =
             if mutation == Mutation::Release { Precondition::Anything } else { Precondition::Held };
         ops.push(TxnOp { name, precondition, mutation });
     }
 
+    // New grants end together with the named holder `bound_to`, if there is one.
     Txn { ops, messages: writes.messages, holder: writes.bound_to.map(Box::new) }.into()
 }
 
