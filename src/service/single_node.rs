@@ -38,6 +38,7 @@ pub struct SingleNode {
     level: AtomicU16,
     machine: Mutex<Machine>,
     visit_count: AtomicU64,
+    commit_delay: OnceLock<Duration>,
     member_ids: Mutex<Vec<NodeId>>,
     callbacks: OnceLock<Weak<dyn ReplicationCallbacks>>,
     leadership: watch::Sender<Leadership>,
@@ -76,6 +77,7 @@ impl SingleNode {
             level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
             visit_count: AtomicU64::new(0),
+            commit_delay: OnceLock::new(),
             member_ids: Mutex::new(vec![NODE_ID]),
             callbacks: OnceLock::new(),
             leadership: watch::Sender::new(leadership),
@@ -100,6 +102,11 @@ impl SingleNode {
     /// Sets the members that the status lists. This node has id 1, and the others are unreachable.
     pub fn set_members(&self, ids: &[NodeId]) {
         *self.member_ids.lock().unwrap_or_else(PoisonError::into_inner) = ids.to_vec();
+    }
+
+    /// Makes each later proposal take this long, as replication does. Call it at most once.
+    pub fn delay_commits(&self, delay: Duration) {
+        let _ = self.commit_delay.set(delay);
     }
 
     /// Simulates a change of leadership.
@@ -149,6 +156,9 @@ impl Replicator for SingleNode {
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         Box::pin(async move {
+            if let Some(delay) = self.commit_delay.get() {
+                tokio::time::sleep(*delay).await;
+            }
             // Fails if a test has taken the leadership away.
             self.read_barrier().await?;
             self.apply(command)

@@ -23,6 +23,10 @@ use super::wire::translate;
 /// Interval at which this node's state is polled to find out whether a request has been queued.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A request that is still not queued is polled again after this fraction of its time so far, if
+/// that is longer. Thousands of requests may be behind a backlog, which their polls must not prolong.
+const QUEUE_POLL_BACKOFF_DIVISOR: u32 = 8;
+
 /// Maximum time that an acquire waits for its lock on a multiplexed connection. It is below the 250
 /// ms after which the Rust client treats a node as unresponsive.
 const MULTIPLEXED_WAIT_MAX: Duration = Duration::from_millis(150);
@@ -86,6 +90,8 @@ impl App {
                 // Boxed to keep this future small: most requests do not wait.
                 return Box::pin(self.stop_waiting(waiter)).await;
             }
+            // Any other request is abandoned only if a queued request has the same id (`key`).
+            // Without a key, this never completes.
             self.until_queued(key).await;
             ApiError::already_queued()
         };
@@ -120,7 +126,8 @@ impl App {
     /// [`MULTIPLEXED_WAIT_MAX`] has passed. The returned error tells the client to retry on a
     /// dedicated connection.
     ///
-    /// If the client has closed, the leader is told so first, and shortens the grace period.
+    /// If the client has closed, the leader is told so first, and shortens the grace period, for
+    /// which a disconnected waiter keeps its queue position.
     async fn stop_waiting(&self, waiter: WaiterKey) -> ApiError {
         if self.is_multiplexed {
             let _ = tokio::time::timeout(MULTIPLEXED_WAIT_MAX, self.client.wait_for_eof()).await;
@@ -132,7 +139,8 @@ impl App {
             return ApiError::already_queued().outcome_unknown();
         }
 
-        // A hold is dropped at any EOF. That is delayed only for the report of a queued request.
+        // If this acquire belongs to a `GET /v1/hold` stream, any EOF drops it. While `abort_delay`
+        // exists, that is postponed, so that the leader can be told about a queued request first.
         let mut abort_delay = Some(self.client.delay_abort());
         self.client.wait_for_eof().await;
         if !self.is_queued(&waiter).await {
@@ -151,8 +159,11 @@ impl App {
     }
 
     async fn until_waiter_is_queued(&self, waiter: &WaiterKey) {
+        let mut waited = Duration::ZERO;
         while !self.is_queued(waiter).await {
-            tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
+            let interval = QUEUE_POLL_INTERVAL.max(waited / QUEUE_POLL_BACKOFF_DIVISOR);
+            tokio::time::sleep(interval).await;
+            waited += interval;
         }
     }
 

@@ -354,3 +354,25 @@ fn every_request_is_classified() {
     }
     assert!(missing.is_empty(), "decide whether these stop at a disconnect: {missing:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn departed_waiter_behind_a_backlog_rarely_reads_the_state() {
+    let world = World::empty().await;
+    world.solo.delay_commits(Duration::from_secs(20));
+    let body = r#"{"owner":"me","ttl_ms":60000,"wait_ms":60000}"#;
+    let request = format!(
+        "POST /v1/locks/a HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\
+         content-length: {}\r\n\r\n{body}",
+        world.admin,
+        body.len()
+    );
+    let mut stream = connect(&world.api);
+    stream.write_all(request.as_bytes()).await.expect("the connection is open");
+    drop(stream);
+
+    sleep(Duration::from_secs(5)).await;
+    let visits_before = world.solo.visit_count();
+    sleep(Duration::from_secs(5)).await;
+    let visits = world.solo.visit_count() - visits_before;
+    assert!((1..50).contains(&visits), "{visits} reads in 5 s");
+}

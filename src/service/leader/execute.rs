@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
+use oarlock_core::limits::LOCKS_PER_ACQUIRE_MAX;
 use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, PerLock, Rejection};
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LeaseTime, ms};
@@ -24,6 +25,13 @@ use crate::telemetry::traces::{SpanAttribute, TraceStep};
 /// A request times out by itself only if its persistent lease will wait at least this much longer.
 /// Also the interval at which this is rechecked.
 const OWN_TIMEOUT_SLACK: Duration = Duration::from_millis(250);
+
+/// Maximum number of locks in the multi-lock acquires that are proposed and not yet applied.
+///
+/// A request for 64 locks costs as much as 64 others, and the log is applied in order. Thousands of
+/// them would fill entries that take a second each, and all other clients would wait behind those.
+/// Beyond this limit, they wait outside the log, where other commands overtake them.
+pub(super) const PROPOSED_LOCKS_MAX: usize = 2_048;
 
 /// The reason why a request stopped waiting in a queue.
 enum WaitEnd {
@@ -58,14 +66,16 @@ impl WaitEnd {
 }
 
 impl LeaderService {
-    /// Step 6, queue: proposes a command and, if its lease is queued, waits until the lease is
-    /// granted or ends.
+    /// Step 6 of a request's path (see the crate's documentation): proposes a command and, if its
+    /// lease is queued, waits until the lease is granted or ends.
     ///
     /// The waiter is registered before the proposal, because the event that wakes it can arrive
     /// before the proposal's outcome.
     /// It has two ids, which differ only for a retry: that of the awaited lease, and the one in
     /// this request. Dropping a waiter detaches its lease, which starts the grace period of a
     /// disconnected client. `settle` unregisters it without that.
+    ///
+    /// `estimate_ms` is the first estimate of the wait. A metric compares it with the actual wait.
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
         // The clients of a named holder share one persistent lease, which may wait for longer than
@@ -86,7 +96,8 @@ impl LeaderService {
         loop {
             let outcome = match self.propose(attach.as_ref().unwrap_or(command)).await {
                 Ok(outcome) => outcome,
-                // Once the request is queued, an error must not claim that it was not applied (P9).
+                // Once the request is queued, an error must not claim that it was not applied (P9
+                // in `docs/guarantees.md`).
                 Err(error) if attach.is_some() => return Err(as_unknown(&error)),
                 Err(error) => return Err(error.into()),
             };
@@ -143,6 +154,8 @@ impl LeaderService {
                     waiter.register_again();
                     registered = Some(waiter);
                 }
+                // The leader has regained its quorum and detached all leases. No event has used up
+                // the registration, so the next round only has to attach.
                 WaitEnd::Detached => registered = Some(waiter),
                 WaitEnd::LeaderLost => {
                     waiter.settle();
@@ -161,7 +174,8 @@ impl LeaderService {
         credential_id: Option<&str>,
         commands: &[Command],
     ) -> Result<RpcResponse, ServiceError> {
-        // A command that is not admitted fails alone, and the others are still proposed.
+        // A command that is not admitted fails alone, and the others are still proposed. A receipt
+        // counts a command against the quotas of the caller (`payer`) until it is applied.
         let payer = self.payer(credential_id);
         let mut admitted = Vec::with_capacity(commands.len());
         let mut slots = Vec::with_capacity(commands.len());
@@ -227,6 +241,15 @@ impl LeaderService {
         let span = span_attributes::step(TraceStep::Propose, &self.leadership);
         let has_lock_name =
             span_attributes::of_command(command, |attribute| span.record(attribute));
+        let _permits = match &command.operation {
+            Operation::Acquire(acquire) if acquire.claims().len() > 1 => {
+                let locks = acquire.claims().len().min(LOCKS_PER_ACQUIRE_MAX);
+                // Boxed, because few requests need it. The semaphore is never closed.
+                let permits = self.proposed_locks.acquire_many(u32::try_from(locks).unwrap_or(1));
+                Box::pin(permits).await.ok()
+            }
+            _ => None,
+        };
         let result = self.replicator.propose(command.clone()).await;
         span_attributes::of_proposal(&result, has_lock_name, |attribute| span.record(attribute));
 
@@ -275,8 +298,10 @@ impl LeaderService {
     }
 
     /// Waits until the waiter is woken or detached, or this node can no longer serve it.
-    /// A leader that still serves signals a leadership change when it has regained its quorum and
-    /// detached all waiters. The result is then `Detached`, and the caller attaches again.
+    ///
+    /// A waiter is attached while its client is presumed connected. A leader that regains its
+    /// quorum detaches all waiters and signals a leadership change, although it still serves. The
+    /// result is then `Detached`, and the caller attaches again.
     async fn wait(
         &self,
         waiter: &mut Waiter<'_>,
@@ -326,8 +351,9 @@ impl LeaderService {
         let remaining = Duration::from_millis(deadline.ms_since(self.replicator.lease_now()));
         tokio::time::sleep(remaining).await;
 
-        // If the lease is about to time out itself, its event ends the wait. Another client may
-        // still extend it, so keep checking.
+        // If the lease is granted, ends or is about to time out itself, its event ends the wait,
+        // and the caller drops this future. Another client may still extend the wait, so keep
+        // checking.
         loop {
             let (view, waits_until) = self
                 .replicator
@@ -392,16 +418,18 @@ impl LeaderService {
                     return Ok(GrantStatus::Held(current));
                 }
                 LeaseView::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
-                // One `Advance` expires many leases, so callers propose it one at a time and
-                // recheck first.
+                // One `Advance` of the lease clock expires many leases, so callers propose it one
+                // at a time and recheck first.
                 LeaseView::Held(_) if advance_guard.is_none() => {
                     advance_guard = Some(self.advance_mutex.lock().await);
                 }
                 LeaseView::Held(_) => {
+                    // The request was granted, so no error may claim that it was not applied.
                     let advance = Command::from(Operation::Advance);
                     self.propose(&advance).await.map_err(|error| as_unknown(&error))?;
                 }
-                // The lease's tombstone has been evicted, so it ended long ago.
+                // The lease's tombstone has been evicted, so it ended long ago. A granted lease
+                // never waits again, so a waiter with its id is another lease.
                 LeaseView::Waiting { .. } | LeaseView::Unknown => {
                     return Ok(GrantStatus::Ended(LeaseEnd {
                         lease_id: grant.lease_id,

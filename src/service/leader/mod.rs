@@ -44,7 +44,7 @@ use oarlock_core::command::Operation;
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::query::utilization::LimitUsage;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Semaphore, watch};
 
 pub(crate) use self::force_release::with_target;
 pub(crate) use self::identity::identities::IDENTITIES_MAX;
@@ -87,6 +87,8 @@ pub(super) struct LeaderService {
     expiry_timer: ExpiryTimer,
     /// Orders concurrent read-modify-write transactions on the same locks.
     latches: LatchManager,
+    /// One permit for each lock of the multi-lock acquires that are proposed and not yet applied.
+    proposed_locks: Semaphore,
     /// Held while a request proposes an `Advance` that may also serve other requests.
     advance_mutex: Mutex<()>,
     /// Serializes membership changes.
@@ -123,6 +125,7 @@ impl LeaderService {
             waiters_max,
             expiry_timer: ExpiryTimer::default(),
             latches: LatchManager::default(),
+            proposed_locks: Semaphore::new(execute::PROPOSED_LOCKS_MAX),
             advance_mutex: Mutex::default(),
             membership_mutex: Mutex::default(),
             credential_mutex: Mutex::default(),
@@ -195,6 +198,7 @@ impl LeaderService {
                 Box::pin(self.execute_latched(credential_id, *latch_id, command)).await
             }
             RpcRequest::Read(query) => Box::pin(self.read(query)).await,
+            // The log index that a node must have applied to have every acknowledged write.
             RpcRequest::Position => Box::pin(self.position()).await,
             RpcRequest::TransferLeader(target) => Box::pin(self.transfer_leader(*target)).await,
             RpcRequest::Members(change) => Box::pin(self.members(change.clone())).await,
@@ -213,6 +217,7 @@ impl LeaderService {
             RpcRequest::ClientQuery(query) => {
                 Ok(self.response(ResponseBody::ClientQuery(self.query_local_clients(query))))
             }
+            // The usage that this node has counted for one identity, or for all.
             RpcRequest::MeterReadings(identity) => {
                 let readings = readings(&self.access, identity.as_deref());
                 Ok(self.response(ResponseBody::MeterReadings(readings)))
@@ -221,6 +226,7 @@ impl LeaderService {
                 Ok(self.response(ResponseBody::WallClock(self.replicator.wall_ms())))
             }
             RpcRequest::ClientClosed(request_lease_id) => {
+                // The waiter's client has closed its connection, so it gets a short grace period.
                 self.waiters.mark_closed(*request_lease_id);
                 Ok(self.response(ResponseBody::Outcome(Outcome::Done)))
             }
@@ -253,8 +259,8 @@ impl LeaderService {
         if matches!(request, RpcRequest::Read(Query::Freezes { .. })) {
             return Ok(());
         }
-        // The whole cluster must be upgraded to the feature level that the request needs. The level
-        // of each command is checked when the command is admitted.
+        // The whole cluster must be upgraded to the feature level that the request itself needs.
+        // The commands in it are checked separately, when they are admitted.
         self.check_level(info.own_cluster_level())
     }
 

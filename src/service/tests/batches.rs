@@ -76,3 +76,33 @@ async fn expired_grant_in_batch_has_unknown_outcome() {
         assert!(matches!(results[..], [Err(ServiceError::Unknown(_))]), "{results:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn plain_acquire_overtakes_crowd_of_multi_lock_acquires() {
+    const REQUESTS: u64 = 200;
+    let (node, service) = leader();
+    node.delay_commits(Duration::from_millis(10));
+    let mut crowd = Vec::new();
+    for request in 1..=u128::from(REQUESTS) {
+        let claims = (0..64).map(|number| Claim {
+            lease_id: LeaseId(request * 1_000 + number),
+            name: LockName::new(&format!("crowd/{number}")).expect("the name is valid"),
+            mode: Mode::Shared,
+            lock_delay: LockDelay::NONE,
+        });
+        let claims = Claims::List(claims.collect());
+        let command = Command::from(Acquire { claims, ..acquire_in(acquire(0, 0, None)) });
+        let service = Arc::clone(&service);
+        crowd.push(tokio::spawn(
+            async move { submit(&service, RpcRequest::Propose(command)).await },
+        ));
+    }
+    sleep(Duration::from_millis(1)).await;
+
+    granted(&service, acquire(1, 0, None)).await;
+    let leases_held = || node.with_machine(Machine::totals).leases_held;
+    assert!(leases_held() < REQUESTS * 64 / 2, "{} leases came first", leases_held());
+
+    futures_util::future::join_all(crowd).await;
+    assert_eq!(leases_held(), REQUESTS * 64 + 1);
+}
