@@ -83,8 +83,9 @@ impl Redis {
         let is_stopping = AtomicBool::new(false);
         let end = pin!(end_or_kill(end, &registration, &is_stopping));
 
-        // If the client may still be sending, its input is drained. Closing a socket with unread
-        // input resets the connection, and the client would lose its last replies.
+        // After a protocol error and at shutdown, the client may still be sending, so its input is
+        // drained. Closing a socket with unread input resets the connection, and the client would
+        // lose its last replies.
         let drain_timeout = match serve(&mut session, &mut stream, end, &is_stopping).await {
             Ending::Disconnected => return,
             Ending::ProtocolError => DRAIN_TIMEOUT,
@@ -136,7 +137,8 @@ struct ParsedBatch {
     protocol_error: Option<Reply>,
 }
 
-/// Executes the commands of a connection until it ends. `end` sets `is_stopping`.
+/// Executes the commands of a connection until it ends. At shutdown, `end` first sets
+/// `is_stopping`, and completes only after a delay in which the connection can finish its work.
 async fn serve(
     session: &mut Session,
     stream: &mut WatchedStream,
@@ -162,6 +164,7 @@ async fn serve(
         // Do not let an idle connection retain the buffer of a large reply.
         out.clear();
         out.shrink_to(RETAINED_REPLY_BYTES);
+        // Until the client has authenticated, the node buffers only a little of its input.
         input.is_unauthenticated = session.must_authenticate();
 
         let read_result = tokio::select! {
@@ -279,7 +282,7 @@ async fn end_or_kill(
 ) -> CloseReason {
     let reason = tokio::select! {
         reason = end => reason,
-        () = registration.killed.notified() => CloseReason::Killed,
+        () = registration.killed() => CloseReason::Killed,
     };
 
     if matches!(reason, CloseReason::Stop) {

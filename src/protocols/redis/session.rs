@@ -207,7 +207,7 @@ impl Session {
         let client = Client::new(&shared.service.pauses, &peer.slot);
         let mut session = Self {
             owner: owner("redis client", Some(peer.address)),
-            registration: shared.clients.add(id, peer.address, peer.local_address),
+            registration: shared.clients.add(id, peer.address, peer.local_address, client.clone()),
             // The caller is anonymous at first. The deadline is shorter than the timeout of common
             // clients, so that they get an error which they retry.
             request: client.request(Caller::default()).within(DEADLINE),
@@ -218,6 +218,7 @@ impl Session {
             subscription: None,
             subscriber_guard: None,
             transaction: Transaction::default(),
+            // The start time of the current batch of commands. There is none yet.
             started: Duration::ZERO,
             is_closing: false,
             has_started_work: false,
@@ -274,9 +275,9 @@ impl Session {
         // of them could prove that it does.
         caller.require_current()?;
 
-        // If the identity has too many connections, this one is normally marked as over the limit,
-        // and may be used until it closes. If it is not marked, it stays open and charged to an
-        // identity that authenticated earlier, so this caller cannot use it.
+        // If the identity has too many connections, a new one is marked as over the limit, and may
+        // be used until it closes. A connection on which another identity has authenticated is not
+        // marked: it stays open for that identity, and this caller is rejected.
         if let Err(error) = self.peer.slot.charge_to(&caller)
             && !self.peer.slot.is_over_limit()
         {
@@ -360,9 +361,14 @@ impl Session {
             && self.shared.service.is_stopping()
             && *reply == Reply::from(ServiceError::ShuttingDown)
         {
-            self.is_interrupted.store(true, Ordering::Relaxed);
+            self.interrupt();
         }
         self.is_interrupted()
+    }
+
+    /// Withholds the reply to the current command, and closes the connection.
+    pub(super) fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::Relaxed);
     }
 
     /// Whether a reply was withheld, after which no further command may run.

@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use oarlock_observe::stopwatch::Stopwatch;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
+use crate::net::disconnect::Client;
 use crate::redis::arguments::{integer, is, syntax};
 use crate::redis::reply::{Reply, RespVersion};
 
@@ -40,8 +41,9 @@ pub(crate) struct RegisteredClient {
     local_address: Option<SocketAddr>,
     age: Stopwatch,
     info: Mutex<ClientInfo>,
-    /// Notified when CLIENT KILL selects this connection.
-    pub(crate) killed: Notify,
+    connection: Client,
+    /// Set when CLIENT KILL selects this connection.
+    is_killed: watch::Sender<bool>,
     clients: Arc<ClientRegistry>,
 }
 
@@ -69,6 +71,7 @@ impl ClientRegistry {
         id: i64,
         address: SocketAddr,
         local_address: Option<SocketAddr>,
+        connection: Client,
     ) -> RegistrationGuard {
         let client = Arc::new(RegisteredClient {
             id,
@@ -76,7 +79,8 @@ impl ClientRegistry {
             local_address,
             age: Stopwatch::start(),
             info: Mutex::default(),
-            killed: Notify::new(),
+            connection,
+            is_killed: watch::Sender::new(false),
             clients: Arc::clone(self),
         });
         self.all().insert(id, Arc::clone(&client));
@@ -133,7 +137,9 @@ impl ClientRegistry {
         }
 
         for client in &clients {
-            client.killed.notify_one();
+            // From here on the client starts no write, even before its task notices the kill.
+            client.connection.cancel();
+            client.is_killed.send_replace(true);
         }
         Ok(clients.len())
     }
@@ -175,6 +181,12 @@ impl KillFilter {
 impl RegisteredClient {
     fn info(&self) -> MutexGuard<'_, ClientInfo> {
         self.info.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until CLIENT KILL has selected this connection.
+    pub(crate) async fn killed(&self) {
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = self.is_killed.subscribe().wait_for(|is_killed| *is_killed).await;
     }
 
     pub(crate) fn change(&self, info: ClientInfo) {

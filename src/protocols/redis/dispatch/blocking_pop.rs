@@ -29,7 +29,8 @@ impl Session {
         let mut stream_permit = None;
         let mut deadline = std::pin::pin!(sleep(timeout));
         loop {
-            // Take the revision before reading the keys, so that no grant is missed in between.
+            // A new list appears as the grant of its lock. Take the revision before reading the
+            // keys, so that no grant is missed in between.
             let from_revision = service.recent().next_revision();
             let reply = self.compute(plan).await;
             let are_lists_empty = matches!(reply, Reply::NilArray | Reply::Nil);
@@ -48,12 +49,19 @@ impl Session {
 
             tokio::select! {
                 biased;
+                // As in Redis, a killed client gets no reply, which would look like a timeout.
+                () = self.registration().killed() => {
+                    self.interrupt();
+                    return Reply::NilArray;
+                }
                 // As in Redis, EOF ends the wait. Otherwise a dead client would consume the next
                 // item.
                 () = self.client.wait_for_eof() => return Reply::NilArray,
+                // This node is stopping or has lost its quorum, or the credential has ended.
                 reason = service.streams_end(&self.request.caller) => {
-                    // This particular error is withheld, so that the client reconnects and resends
-                    // the command.
+                    // The session closes the connection instead of sending this error
+                    // (`Session::withholds`), so that the client reconnects and resends the
+                    // command.
                     if service.is_stopping() {
                         return ServiceError::ShuttingDown.into();
                     }

@@ -113,6 +113,17 @@ async fn blocked_client_is_served_whatever_the_clients_before_it_wait_for() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn killed_client_takes_no_item() {
+    let node = node();
+    let mut killed = blocked_client(&node, "blpop a 0\r\nset after 1").await;
+
+    let mut operator = node.connect();
+    operator.assert_replies("client kill type normal\r\nrpush a x\r\n", ":1\r\n:1\r\n").await;
+    assert_eq!(killed.read_until_closed().await, "");
+    operator.assert_replies("llen a\r\nexists after\r\n", ":1\r\n:0\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn lpos_finds_items() {
     let node = node();
     let mut client = node.connect();
