@@ -109,7 +109,7 @@ def send_pairs_with_request_ids(leader: Node, pairs: int) -> None:
 
 
 def metric(node: Node, name: str) -> float:
-    """Returns the value of a metric without labels."""
+    """Returns the value of a metric. `name` includes the labels, if it has any."""
     value = scrape(node).get(name)
     if value is None:
         raise MeasurementError(f"node {node.id} has no metric {name}")

@@ -1,4 +1,4 @@
-"""Measures figures of docs/benchmarks.md on new three-node clusters, and prints one line for each.
+"""Measures figures of docs/benchmarks.md on new three-node clusters, and prints the result of each.
 
 OARLOCK_BIN is the binary to measure. The nodes keep their data under TMPDIR, which must be on the disk
 that the figures are for. A run fails if a request fails or a figure cannot be computed.
@@ -17,8 +17,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 sys.path.append(str(Path(__file__).resolve().parents[3] / "cluster/package"))
 
 import load
+import waiters
 from load import MeasurementError
-from testbed import STABLE_TIMEOUTS, Cluster, Settings
+from testbed import ALL_PROTOCOLS, STABLE_TIMEOUTS, Cluster, Settings
 
 MEMORY_METRIC = "process_resident_memory_bytes"
 REQUEST_IDS_METRIC = "oarlock_answers_remembered"
@@ -57,6 +58,9 @@ class Plan:
 
     idle_length: str = "--warmup 5s --duration 30s"
 
+    waiter_counts: tuple[int, ...] = (10, 100, 1_000)
+    hand_overs: int = 50
+
 
 FULL = Plan(settings={})
 #: Counts replace durations, and the Raft timeouts are long, so that the run passes on a busy host.
@@ -75,6 +79,8 @@ QUICK = Plan(
     id_steps_max=2,
     id_retention_s=math.inf,
     idle_length="--warmup 100ms --duration 200ms",
+    waiter_counts=(3,),
+    hand_overs=3,
 )
 
 
@@ -186,6 +192,16 @@ def measure_idle(plan: Plan) -> Lines:
     return {"idle": f"{cpu_percent:.1f} % of a core and {memory_mib:.0f} MiB per node"}
 
 
+def measure_waiters(plan: Plan) -> Lines:
+    rows = []
+    for protocol in waiters.PROTOCOLS:
+        for count in plan.waiter_counts:
+            # In a used cluster, the departure of the previous crowd would be measured too.
+            with load.plain_cluster(plan.settings | ALL_PROTOCOLS) as cluster:
+                rows.append(waiters.measure(cluster, protocol, count, plan.hand_overs))
+    return {"waiters": "\n".join(["the cost of one hand-over", waiters.TABLE_HEAD, *rows])}
+
+
 FIGURES: dict[str, Callable[[Plan], Lines]] = {
     "tls": measure_tls,
     "followers": measure_followers,
@@ -193,6 +209,7 @@ FIGURES: dict[str, Callable[[Plan], Lines]] = {
     "lock-memory": measure_held_locks,
     "request-id-memory": measure_request_id_memory,
     "idle": measure_idle,
+    "waiters": measure_waiters,
 }
 
 
