@@ -30,6 +30,16 @@ func TestVersionEqualsThatOfTheWorkspace(t *testing.T) {
 	}
 }
 
+// Go omits symbolic links when it downloads a module, so the module needs copies.
+func TestLicenseFilesAreCopies(t *testing.T) {
+	for _, name := range []string{"LICENSE-APACHE", "LICENSE-MIT"} {
+		isEqual := fromCheckout(t, "clients/go/"+name) == fromCheckout(t, name)
+		if info, err := os.Lstat(name); err != nil || !info.Mode().IsRegular() || !isEqual {
+			t.Errorf("replace clients/go/%s with a copy of the file in the repository's root", name)
+		}
+	}
+}
+
 func TestSQLScriptsEqualTheirOriginals(t *testing.T) {
 	for name, database := range map[string]fence.Database{"postgresql.sql": fence.PostgreSQL, "sqlite.sql": fence.SQLite} {
 		if database.Script() != fromCheckout(t, "src/client/fence/"+name) {
