@@ -5,15 +5,21 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"strings"
 	"testing"
+
+	"oarlock"
 )
+
+// module is the path in go.mod, which depends on the URL of the repository.
+var module = reflect.TypeOf(oarlock.Options{}).PkgPath()
 
 // imports lists the packages that the examples may use.
 var imports = []string{
-	"context", "database/sql", "errors", "fmt", "log", "net/http", "os", "time", "oarlock", "oarlock/fence",
-	"os/signal", "syscall", "testing", "oarlock/oarlocktest",
+	"context", "database/sql", "errors", "fmt", "log", "net/http", "os", "time", module, module + "/fence",
+	"os/signal", "syscall", "testing", module + "/oarlocktest",
 }
 
 // surroundings declares what the examples assume: a client, and the reader's own functions.
@@ -88,7 +94,11 @@ func TestExamplesOfTheReadmeRun(t *testing.T) {
 func withImports(program string) string {
 	var used strings.Builder
 	for _, path := range imports {
-		if regexp.MustCompile(`\b` + path[strings.LastIndex(path, "/")+1:] + `\.[A-Z]`).MatchString(program) {
+		name := path[strings.LastIndex(path, "/")+1:]
+		if path == module {
+			name = "oarlock"
+		}
+		if regexp.MustCompile(`\b` + name + `\.[A-Z]`).MatchString(program) {
 			fmt.Fprintf(&used, "import %q\n", path)
 		}
 	}
@@ -111,7 +121,7 @@ func run(t *testing.T, endpoints, file, program, want string) {
 		verb = "test"
 	}
 	for _, arguments := range [][]string{
-		{"mod", "init", "example"}, {"mod", "edit", "-replace", "oarlock=" + here}, {"mod", "tidy"}, {verb, "."},
+		{"mod", "init", "example"}, {"mod", "edit", "-replace", module + "=" + here}, {"mod", "tidy"}, {verb, "."},
 	} {
 		command := exec.Command("go", arguments...)
 		command.Dir = dir

@@ -26,6 +26,9 @@ git ls-files -z clients/go | xargs -0 cp --parents --target-directory="$reposito
 git -C "$repository" add .
 git -C "$repository" -c user.name=test -c user.email=test@example.invalid commit --quiet --message=client
 
+# The module's path depends on the URL of the repository.
+module=$(sed -n 's/^module //p' clients/go/go.mod)
+
 # A module proxy in a directory, with the zip that a public proxy would serve.
 version=v$(sed -n 's/^const Version = "\(.*\)"$/\1/p' clients/go/doc.go)
 versions=$work/proxy/example.invalid/oarlock/@v
@@ -39,15 +42,15 @@ check() (
     mkdir "$work/$1"
     awk '/^```go$/ { found = 1; next } found && /^```$/ { exit } found' clients/go/README.md >"$work/$1/main.go"
     cd "$work/$1"
-    cat >main_test.go <<'GO'
+    cat >main_test.go <<GO
 package main
 
 import (
     "strings"
     "testing"
 
-    "oarlock/fence"
-    "oarlock/oarlocktest"
+    "$module/fence"
+    "$module/oarlocktest"
 )
 
 func TestFirstExample(t *testing.T) {
@@ -59,9 +62,9 @@ func TestFirstExample(t *testing.T) {
 }
 GO
     go mod init example 2>/dev/null
-    go mod edit -replace "oarlock=$2"
+    go mod edit -replace "$module=$2"
     go mod tidy
-    installed=$(go list -m -f '{{.Dir}}' oarlock)
+    installed=$(go list -m -f '{{.Dir}}' "$module")
     cmp "$installed/LICENSE-MIT" "$OLDPWD/LICENSE-MIT"
     cmp "$installed/LICENSE-APACHE" "$OLDPWD/LICENSE-APACHE"
     go test -vet=off -v . | tee output

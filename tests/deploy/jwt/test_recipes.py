@@ -14,6 +14,7 @@ import yaml
 import lab
 import manual
 from testbed import ENVIRONMENT, TIMEOUT_S, eventually, markdown
+from testbed.action import install_action
 from testbed.issuer import Issuer
 
 #: The claims of a push to the main branch, as GitHub and GitLab document them.
@@ -135,7 +136,7 @@ class Recipes(Case):
         runner = {
             **{name: value for name, value in self.issuer.job_variables().items() if name != "OARLOCK_AUDIENCE"},
             "GITHUB_ACTIONS": "true",
-            "GITHUB_ACTION_PATH": str(manual.ROOT / "cluster/action"),
+            "GITHUB_ACTION_PATH": str(install_action(self.directory)),
             "GITHUB_OUTPUT": str(self.directory / "output"),
             "GITHUB_REF_NAME": "main",
             "GITHUB_REPOSITORY": "acme/shop",

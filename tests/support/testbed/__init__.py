@@ -13,6 +13,7 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
     balancer.py   HAProxy in front of a cluster
     protocols.py  one HTTP request, and the encoding of a Redis command
     issuer.py     a stand-in for GitHub as the issuer of JWTs
+    action.py     the GitHub action, without its download of a release
     markdown.py   the code blocks of the manual
     ports.py      ports that no concurrent test run uses
     waiting.py    polling for conditions

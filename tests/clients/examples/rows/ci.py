@@ -16,7 +16,8 @@ from ruamel.yaml import YAML
 
 from harness.host import WORK, Host
 from harness.row import Command, Freed, Quote, Rival, Row, WithoutTrials
-from harness.sources import ROOT, read, replace, shorten_ttl
+from harness.sources import read, replace, shorten_ttl
+from testbed.action import install_action
 
 JOBS = "docs/recipes/jobs"
 
@@ -72,7 +73,7 @@ def github_run(host: Host) -> tuple[Run, dict[str, str]]:
     number = str(host.number)
     variables = {
         "GITHUB_ACTIONS": "true",
-        "GITHUB_ACTION_PATH": str(ROOT / "cluster/action"),
+        "GITHUB_ACTION_PATH": str(install_action(host.directory)),
         "GITHUB_EVENT_NAME": "push",
         "GITHUB_OUTPUT": str(host.directory / "github-output"),
         "GITHUB_REF_NAME": "main",

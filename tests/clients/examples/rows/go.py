@@ -23,7 +23,9 @@ HOLDER_TTL_S = 20
 
 FIRST_PLACEHOLDER = 'fmt.Println("sending invoices with fencing token", lock.Token())\n        return nil'
 DRIVER = "github.com/lib/pq"
-#: The packages that a fragment may use without importing them.
+#: The library's module path, which depends on the URL of the repository.
+MODULE = re.findall(r"(?m)^module (\S+)", read("clients/go/go.mod"))[0]
+#: The packages that a fragment may use without importing them. Every program imports the library.
 PACKAGES = (
     "context",
     "database/sql",
@@ -31,8 +33,7 @@ PACKAGES = (
     "fmt",
     "log",
     "net/http",
-    "oarlock",
-    "oarlock/fence",
+    f"{MODULE}/fence",
     "os",
     "os/signal",
     "syscall",
@@ -67,14 +68,14 @@ def _program(fragment: str, declarations: str = "") -> str:
     example = f"func example(ctx context.Context, client *oarlock.Client) error {{\n{fragment}\nreturn nil\n}}\n"
     code = declarations + SURROUNDINGS + example
     used = [package for package in PACKAGES if re.search(rf"\b{package.split('/')[-1]}\.[A-Z]", code)]
-    return "package main\n" + "".join(f'import "{package}"\n' for package in used) + code
+    return "package main\n" + "".join(f'import "{package}"\n' for package in [MODULE, *used]) + code
 
 
 async def _build(name: str, program: str) -> str:
     """Compiles a program together with the work, once for all trials, and returns the path of its binary."""
 
     async def build(directory: Path) -> None:
-        modules = {"oarlock": ROOT / "clients/go"}
+        modules = {MODULE: ROOT / "clients/go"}
         if DRIVER in program:
             modules[DRIVER] = await _libraries.debian_files("golang-github-lib-pq-dev") / "gocode/src" / DRIVER
         requirements = [f"require {module} v0.0.0\nreplace {module} => {path}\n" for module, path in modules.items()]
