@@ -12,7 +12,7 @@
 // The client renews a lock in the background until it is released. If the lock is lost, its context
 // is cancelled. Lock.Context describes when that leaves time to stop.
 //
-// Package oarlock/fence rejects stale fencing tokens, and package oarlock/oarlocktest supports the
+// The subpackage fence rejects stale fencing tokens, and the subpackage oarlocktest supports the
 // tests of applications.
 package oarlock
 

@@ -432,7 +432,7 @@ class Publish(unittest.TestCase):
     def test_publish_reports_all_problems_together(self) -> None:
         self.write("", "0.0.2")
         errors = self.publish(1, "v0.0.9", "files")
-        for part in [f"tag v{VERSION}", f'set repository = "{ADDRESS}"', "set authors", f'"## {VERSION}"']:
+        for part in [f"tag v{VERSION}", f"set_url.py {ADDRESS}", "set authors", f'"## {VERSION}"']:
             self.assertIn(part, errors)
 
     def test_publish_rejects_unreleased_changes(self) -> None:
@@ -440,6 +440,7 @@ class Publish(unittest.TestCase):
         self.assertIn("still has unreleased changes", self.publish(1, f"v{VERSION}"))
 
     def test_publish_rejects_fork_and_corrupt_file(self) -> None:
-        self.assertIn("correct repository", self.publish(1, f"v{VERSION}", "files", repository="other/oarlock"))
+        errors = self.publish(1, f"v{VERSION}", "files", repository="other/oarlock")
+        self.assertIn("set_url.py https://code.invalid/other/oarlock", errors)
         (self.top / "files" / fixture().archive.name).write_text("corrupt")
         self.assertIn("did NOT match", self.publish(1, f"v{VERSION}", "files"))
