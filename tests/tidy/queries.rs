@@ -27,7 +27,8 @@ fn unmeasured_queries(files: &[File]) -> Vec<String> {
     {
         for name in queries(&file.code()) {
             // The module comment of the benchmark names the exempt methods in backticks.
-            let uses = [format!(".{name}("), format!("Machine::{name})"), format!("`{name}`")];
+            let uses = [(".", '('), ("Machine::", ')'), ("Machine::", ','), ("`", '`')]
+                .map(|(before, after)| format!("{before}{name}{after}"));
             if !uses.iter().any(|text| benchmark.contains(text)) {
                 violations
                     .push(format!("{}: measure the query `{name}` in {BENCHMARK}", file.path));
