@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oarlock_client::{Client, ClientError, Identity, Options, dial, resolve};
 use oarlock_node::FirstStart;
-use oarlock_node::config::{Config, MemberConfig};
+use oarlock_node::config::Config;
 use oarlock_observe::audit::rotation::{Retention, UNBOUNDED_ADVICE};
 use oarlock_platform::platform;
 use rustix::process::geteuid;
@@ -38,7 +38,7 @@ pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
     let mut config = match Config::load(Some(path)) {
         Ok(config) => config,
         Err(errors) => {
-            // All other checks need a valid configuration.
+            // Only the limit of open files can be checked without a valid configuration.
             let finding = fail(
                 errors.to_string(),
                 "correct the file or the environment variables; see \
@@ -48,7 +48,7 @@ pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
         }
     };
 
-    // This may change `data_dir`, so it comes before all checks that read the directory.
+    // This may set `data_dir` to that of the systemd unit, so it precedes the checks that use it.
     let unit_finding = apply_unit_data_dir(path, &mut config);
     let (config_finding, node_id) = configuration(path, &config).await;
     let mut checks = vec![config_finding.named("configuration")];
@@ -68,7 +68,7 @@ pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
 
     // The clocks.
     checks.extend(clocks().await.map(|finding| finding.named("clocks")));
-    let addresses: Vec<_> = other_members(&config).map(|member| &*member.api_address).collect();
+    let addresses: Vec<_> = config.other_members().map(|member| &*member.api_address).collect();
     if !addresses.is_empty() {
         let clock_skew = clock_skew::examine(addresses, !config.tls_cert.is_empty()).await;
         checks.push(clock_skew.named("date"));
@@ -102,10 +102,6 @@ pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
         checks.push(redis(&config.redis_address).await.named("redis"));
     }
     checks
-}
-
-fn other_members(config: &Config) -> impl Iterator<Item = &MemberConfig> {
-    config.members.iter().filter(|member| member.id != config.node_id)
 }
 
 /// Applies the systemd unit's state directory if the service's configuration sets no `data_dir`, as
@@ -259,18 +255,18 @@ fn compare_clocks(monotonic: Duration, raw: Duration, boot: Duration) -> Finding
          boot clock"
     );
 
-    // Only the boot clock advances during a suspension, so a difference from it shows a pause. That
-    // is only a warning. Only the raw clock is never slewed (sped up or slowed down), so a
-    // difference from it shows that leases are timed at a wrong rate.
-    if boot_ppm > CLOCKS_FAIL_PPM {
-        warn(
-            observation,
-            "the host was suspended during the measurement; do not suspend hosts that run nodes",
-        )
-    } else if raw_ppm > CLOCKS_FAIL_PPM {
+    // Only the raw clock is never slewed (sped up or slowed down), so a difference from it shows that
+    // leases are timed at a wrong rate. Only the boot clock advances during a suspension, so a
+    // difference from it shows a pause. That is only a warning, and must not hide the failure.
+    if raw_ppm > CLOCKS_FAIL_PPM {
         fail(
             observation,
             "leases tolerate a clock drift of at most 1 %; check adjtimex and the hypervisor",
+        )
+    } else if boot_ppm > CLOCKS_FAIL_PPM {
+        warn(
+            observation,
+            "the host was suspended during the measurement; do not suspend hosts that run nodes",
         )
     } else if raw_ppm > CLOCKS_WARN_PPM {
         warn(
@@ -335,8 +331,9 @@ fn access(config: &Config, anonymous: AnonymousAccess) -> Finding {
                           certificate";
     let Config { api_address, peer_address, .. } = config;
 
-    // `anonymous` is the outcome of a request without credentials. Without a response, the node may
-    // or may not have access tokens, so that is only a warning.
+    // `anonymous` is the outcome of a request without credentials, which is sent only if the
+    // configuration leaves the node open to other hosts. Without a response, the node may or may
+    // not have access tokens, so that is only a warning.
     let rejects_anonymous = match anonymous {
         AnonymousAccess::Allowed => {
             let problem = format!("{api_address} is open to other hosts without authentication");
@@ -462,8 +459,9 @@ async fn redis_ping(address: &str) -> io::Result<[u8; 7]> {
 
 /// Checks that this host can connect to the other members. The connections are made concurrently.
 async fn peers(config: &Config) -> Finding {
-    let attempts = other_members(config).map(async |member| {
+    let attempts = config.other_members().map(async |member| {
         let address = member.peer_address.as_str();
+        // Resolve first, so that a slow or failed lookup is not reported as a closed port.
         if let Err(problem) = resolve(address, LOOKUP_DEADLINE).await {
             return Some(format!("{address} ({problem})"));
         }
@@ -535,6 +533,7 @@ mod tests {
         assert_eq!(compare_clocks(SECOND, off(200), SECOND).verdict, Verdict::Pass);
         assert_eq!(compare_clocks(SECOND, off(2_000), SECOND).verdict, Verdict::Warn);
         assert_eq!(compare_clocks(SECOND, off(20_000), SECOND).verdict, Verdict::Fail);
+        assert_eq!(compare_clocks(SECOND, off(20_000), SECOND * 3).verdict, Verdict::Fail);
         let slept = compare_clocks(SECOND, SECOND, SECOND * 3);
         assert!(slept.found.contains("2000000 ppm") && slept.verdict == Verdict::Warn, "{slept:?}");
     }
