@@ -5,7 +5,7 @@ use serde_json::json;
 use super::connection::Connection;
 use super::jobs::{HELD_LOCK, SCHEDULED_LOCK};
 use super::wire::{Request, Response};
-use super::{UserEnv, jwt, sleep_ms};
+use super::{UserEnv, jwt, queues, sleep_ms};
 use crate::node::admin_token;
 use crate::random::Random;
 
@@ -59,6 +59,11 @@ impl Admin {
         let history = Request::http(format!("GET /v1/history/{SCHEDULED_LOCK}"), "");
         let history = self.connection.send_until(&history, Response::is_success).await;
         self.env.oracle().check_runs(&history.json("/grants"));
+
+        if self.env.oracle().has_queued_tasks() {
+            let listed = queues::read_tasks(&mut self.connection).await;
+            self.env.oracle().check_tasks(&listed);
+        }
     }
 
     /// Lists the locks until nothing is held or queued for a client that has gone.

@@ -1,5 +1,6 @@
 //! Jobs that use the real Rust client, with its retries, hedging, renewals and local deadline.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,13 @@ const LONG_WAIT: Duration = Duration::from_mins(10);
 const LIFETIME_MS: (u64, u64) = (3_000, 60_000);
 const DOWNTIME_MS: (u64, u64) = (100, 3_000);
 
+/// The range of the time for which a process runs between two suspensions, and of their duration.
+const AWAKE_MS: (u64, u64) = (500, 8_000);
+const SUSPENSION_MS: (u64, u64) = (100, 10_000);
+
+/// The duration of a step of work. A job checks its lock before each step.
+const STEP: Duration = Duration::from_millis(100);
+
 /// The processes that run on one host, one after another.
 pub(super) struct JobProcess {
     host: u64,
@@ -39,16 +47,27 @@ pub(super) struct JobProcess {
     process: Option<UserProcess>,
     /// When the process dies, or the next one starts.
     changes_at: u64,
+    /// The current or next suspension, if the host has any. The timers of a suspended process stand
+    /// still, while its clock and its leases go on.
+    suspension: Option<Range<u64>>,
 }
 
 impl JobProcess {
     pub(super) fn new(host: u64, env: &UserEnv, random: Random) -> Self {
-        Self { host, env: env.clone(), random, process: None, changes_at: u64::MAX }
+        Self {
+            host,
+            env: env.clone(),
+            random,
+            process: None,
+            changes_at: u64::MAX,
+            suspension: None,
+        }
     }
 
     /// Starts the first process at the next tick.
-    pub(super) fn start_jobs(&mut self) {
+    pub(super) fn start_jobs(&mut self, has_suspensions: bool) {
         self.changes_at = 0;
+        self.suspension = has_suspensions.then_some(0..0);
     }
 
     pub(super) fn tick(&mut self, ms: u64) {
@@ -59,9 +78,27 @@ impl JobProcess {
                 self.start_process(false);
             }
         }
-        if let Some(process) = &self.process {
+        if self.is_suspended() {
+            self.env.oracle().record_suspension(&self.name_prefix());
+        } else if let Some(process) = &self.process {
             process.tick(ms);
         }
+    }
+
+    /// Returns whether the process is suspended now, and draws the next suspension if one has ended.
+    fn is_suspended(&mut self) -> bool {
+        let Some(suspension) = &mut self.suspension else { return false };
+        let now = self.env.now.ms();
+        if now >= suspension.end {
+            let start = now + self.random.within(AWAKE_MS.0, AWAKE_MS.1);
+            *suspension = start..start + self.random.within(SUSPENSION_MS.0, SUSPENSION_MS.1);
+        }
+        suspension.contains(&now) && !self.env.is_stopping()
+    }
+
+    /// Returns the start of the names of all jobs on this host.
+    fn name_prefix(&self) -> String {
+        format!("job-{}-", self.host)
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -70,6 +107,7 @@ impl JobProcess {
 
     pub(super) fn start_patient_jobs(&mut self) {
         self.process = None;
+        self.suspension = None;
         self.start_process(true);
         self.changes_at = u64::MAX;
     }
@@ -102,7 +140,7 @@ impl JobProcess {
         // With several tasks, the client of a service multiplexes their requests.
         for task in 0..*self.random.pick(&[1, 2, 2, 6]) {
             let runner = JobRunner {
-                name: format!("job-{}-{}-{task}", self.host, self.env.now.ms()),
+                name: format!("{}{}-{task}", self.name_prefix(), self.env.now.ms()),
                 settings: Arc::clone(&settings),
                 env: self.env.clone(),
                 random: self.random.fork(),
@@ -289,7 +327,7 @@ impl JobRunner {
             biased;
             loss = guard.lost() => Some(loss),
             () = until_stopping(&self.env) => None,
-            () = sleep(job.work) => None,
+            () = run_steps(&work, job.work) => None,
         };
         if matches!(loss, Some(Loss::NotRenewed(_))) {
             // The work may take until the local deadline to stop.
@@ -312,6 +350,15 @@ impl Job {
         let request = request.owner(&self.owner).metadata("host", "simulated");
         if self.mode == Mode::Shared { request.shared() } else { request }
     }
+}
+
+async fn run_steps(work: &[Work], mut time_left: Duration) {
+    while time_left > STEP {
+        sleep(STEP).await;
+        time_left = time_left.saturating_sub(STEP);
+        work.iter().for_each(Work::step);
+    }
+    sleep(time_left).await;
 }
 
 async fn until_stopping(env: &UserEnv) {

@@ -15,7 +15,7 @@ pub(crate) enum UserKind {
     /// Jobs that start after the other users have finished, and run through a partial fault.
     PatientJobs,
     Pollers,
-    /// Writers and counters.
+    /// Writers, counters and a task queue.
     Writers,
     Visitors,
 }

@@ -6,13 +6,14 @@
 //!  pollers ─┬─ connection ── load balancer ───────┴─> net ─> listeners of the nodes
 //!  writers ─┤
 //!  counters ┤
+//!  queues ──┤
 //!  visitors ┤
 //!  admin ───┘        what they saw ─> oracle
 //! ```
 //!
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
-//! `writers` and `counters` change data without a lock, and `visitors` lose their credentials. Each
-//! seed turns on a random subset of them; see `mix.rs`.
+//! `writers`, `counters` and `queues` change data without a lock, and `visitors` lose their
+//! credentials. Each seed turns on a random subset of them; see `mix.rs`.
 
 mod admin;
 mod balancer;
@@ -24,6 +25,7 @@ mod mix;
 mod oracle;
 mod pollers;
 mod process;
+mod queues;
 mod recipes;
 mod visitors;
 mod wire;
@@ -53,6 +55,11 @@ use crate::workload::Workload;
 
 /// The number of pollers that compete for the lock of one recipe.
 const POLLERS_PER_LOCK: u64 = 3;
+
+/// Probability, per mille, that a run with writers has a task queue, and that a run with jobs
+/// suspends their processes.
+const QUEUE_PER_MILLE: u64 = 300;
+const SUSPENSIONS_PER_MILLE: u64 = 300;
 
 /// What all users of a run share.
 #[derive(Clone)]
@@ -136,7 +143,10 @@ impl Users {
         let mut users = Self { env, random, scripts, balancer, job_processes };
         users.start_scripts(mix);
         if mix.has(UserKind::Jobs) {
-            users.job_processes.iter_mut().for_each(JobProcess::start_jobs);
+            let has_suspensions = users.random.per_mille(SUSPENSIONS_PER_MILLE);
+            for process in &mut users.job_processes {
+                process.start_jobs(has_suspensions);
+            }
         }
         users
     }
@@ -145,7 +155,9 @@ impl Users {
         let admin = self.admin();
         self.scripts.spawn(admin.run());
         if mix.has(UserKind::Visitors) {
-            let visitors = Visitors::new(self.connection(), self.connection(), self.random.fork());
+            let (admin, visitor, subscriber) =
+                (self.connection(), self.connection(), self.connection());
+            let visitors = Visitors::new(admin, visitor, subscriber, self.random.fork());
             self.scripts.spawn(visitors.run());
         }
         if mix.has(UserKind::Pollers) {
@@ -173,6 +185,14 @@ impl Users {
         for _ in 0..*self.random.pick(&[0, 0, 3]) {
             let counter = counters::draw_numbers(self.connection(), self.random.fork());
             self.scripts.spawn(counter);
+        }
+        if self.random.per_mille(QUEUE_PER_MILLE) {
+            let producer = queues::produce(self.connection(), self.random.fork());
+            self.scripts.spawn(producer);
+            for _ in 0..self.random.within(1, 6) {
+                let worker = queues::work(self.connection(), self.random.fork());
+                self.scripts.spawn(worker);
+            }
         }
     }
 

@@ -1,5 +1,5 @@
 //! Visitors get access, use it, and lose it. From then on none of their writes may succeed, even on
-//! a connection that has stayed open.
+//! a connection that has stayed open, and their subscriptions must end.
 
 use serde_json::json;
 
@@ -12,6 +12,9 @@ use crate::random::Random;
 
 const ISSUER: &str = "guests";
 const JWT_VALID_S: u64 = 2;
+
+/// A permission that a visitor with an access token always has. It allows none of its requests.
+const BASIC_PERMISSION: &str = "inspect:news/";
 
 /// The TTL of a visitor's lock, which outlasts its access.
 const VISIT_TTL_MS: u64 = 15_000;
@@ -34,16 +37,34 @@ pub(super) struct Visitors {
     env: UserEnv,
     admin: Connection,
     visitor: Connection,
+    /// A second connection of the visitor.
+    subscriber: Connection,
     random: Random,
     /// Set once the change of an issuer has had an unknown outcome. It may then still undo a later
     /// change, as the manual says.
     has_unknown_change: bool,
+    /// The same for the change that has given the current visitor its permission.
+    has_unknown_grant: bool,
 }
 
 impl Visitors {
-    pub(super) fn new(mut admin: Connection, visitor: Connection, random: Random) -> Self {
+    pub(super) fn new(
+        mut admin: Connection,
+        visitor: Connection,
+        mut subscriber: Connection,
+        random: Random,
+    ) -> Self {
         admin.set_token(admin_token().to_text());
-        Self { env: admin.env.clone(), admin, visitor, random, has_unknown_change: false }
+        subscriber.keep_open();
+        Self {
+            env: admin.env.clone(),
+            admin,
+            visitor,
+            subscriber,
+            random,
+            has_unknown_change: false,
+            has_unknown_grant: false,
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -63,6 +84,8 @@ impl Visitors {
         let (first_write, write) = self.draw_writes(name, end);
         let had_access =
             self.visitor.send(&first_write).await.is_ok_and(|response| response.is_success());
+        // A Redis connection keeps its permissions when its JWT expires.
+        let is_subscribed = end != AccessEnd::JwtExpired && self.subscribe().await;
         sleep_ms(self.random.within(100, 2_000)).await;
 
         self.end_access(name, end, &token_id).await;
@@ -80,6 +103,26 @@ impl Visitors {
                 _ => {}
             }
             sleep_ms(self.random.within(0, 1_000)).await;
+        }
+
+        if is_subscribed && !self.may_regain_access(end) {
+            self.wait_for_end_of_subscription().await;
+        }
+    }
+
+    async fn subscribe(&mut self) -> bool {
+        let result = self.subscriber.send(&Request::redis(&["SUBSCRIBE", "releases"])).await;
+        result.is_ok_and(|response| response.is_success())
+    }
+
+    /// Faults can delay the end for any time. If it never comes, the run fails for lack of progress.
+    async fn wait_for_end_of_subscription(&mut self) {
+        self.env.coverage.reach("a subscriber that lost its access");
+        let ping = Request::redis(&["PING", "the subscription is still open"]);
+        while let Ok(response) = self.subscriber.send_without_reconnect(&ping).await
+            && response.is_success()
+        {
+            sleep_ms(500).await;
         }
     }
 
@@ -107,10 +150,7 @@ impl Visitors {
     async fn give_access(&mut self, name: &str, end: AccessEnd) -> String {
         match end {
             AccessEnd::TokenRevoked | AccessEnd::PermissionWithdrawn => {
-                let token = json!({"name": name, "rights": ["acquire"]});
-                let created = self.admin.post("/v1/tokens", token).await;
-                self.visitor.set_token(created.text("/access_token"));
-                return created.text("/token_id");
+                return self.create_token(name).await;
             }
             AccessEnd::IssuerReplaced => {
                 let issuer = Issuer { name: ISSUER, host: name };
@@ -118,11 +158,36 @@ impl Visitors {
                 let identity =
                     json!({"name": ISSUER, "rights": ["acquire"], "jwt": issuer.conditions()});
                 self.admin.post("/v1/identities", json!({"identities": [identity]})).await;
-                self.visitor.set_token(issuer.sign(name, 3_600));
+                self.set_token(issuer.sign(name, 3_600));
             }
-            AccessEnd::JwtExpired => self.visitor.set_token(jwt::CI.sign(name, JWT_VALID_S)),
+            AccessEnd::JwtExpired => self.set_token(jwt::CI.sign(name, JWT_VALID_S)),
         }
         String::new()
+    }
+
+    /// Gives the visitor an access token, and returns its id. Some visitors get their permission
+    /// only after they have connected.
+    async fn create_token(&mut self, name: &str) -> String {
+        let permitted = json!({"name": name, "rights": [BASIC_PERMISSION, "acquire"]});
+        let is_permitted_later = self.random.per_mille(500);
+        let token = if is_permitted_later { basic_identity(name) } else { permitted.clone() };
+        let created = self.admin.post("/v1/tokens", token).await;
+        self.set_token(created.text("/access_token"));
+
+        self.has_unknown_grant = false;
+        if is_permitted_later {
+            for connection in [&mut self.visitor, &mut self.subscriber] {
+                let _any_result = connection.send(&Request::redis(&["PING"])).await;
+            }
+            let grant = Request::http("POST /v1/identities", json!({"identities": [permitted]}));
+            self.has_unknown_grant = self.change(&grant).await;
+        }
+        created.text("/token_id")
+    }
+
+    fn set_token(&mut self, token: String) {
+        self.subscriber.set_token(token.clone());
+        self.visitor.set_token(token);
     }
 
     async fn end_access(&mut self, name: &str, end: AccessEnd, token_id: &str) {
@@ -134,8 +199,8 @@ impl Visitors {
                 self.admin.send_until(&revoke, is_revoked).await;
             }
             AccessEnd::PermissionWithdrawn => {
-                let identity = json!({"name": name, "rights": ["inspect"]});
-                self.admin.post("/v1/identities", json!({"identities": [identity]})).await;
+                let change = json!({"identities": [basic_identity(name)]});
+                self.admin.post("/v1/identities", change).await;
             }
             AccessEnd::IssuerReplaced => {
                 self.put_issuer(Issuer { name: ISSUER, host: "other" }).await;
@@ -148,11 +213,11 @@ impl Visitors {
     /// Returns the nodes that must reject the visitor now. The leader rechecks every credential,
     /// but the change of an issuer takes effect at a node when that node has applied it.
     async fn nodes_that_know(&mut self, end: AccessEnd) -> Vec<u64> {
+        if self.may_regain_access(end) {
+            return Vec::new();
+        }
         if end != AccessEnd::IssuerReplaced {
             return self.env.nodes.clone();
-        }
-        if self.has_unknown_change {
-            return Vec::new();
         }
         let mut nodes = Vec::new();
         for _ in 0..self.env.nodes.len() {
@@ -163,15 +228,35 @@ impl Visitors {
         nodes
     }
 
+    /// Whether an earlier change may still undo the end of the access.
+    fn may_regain_access(&self, end: AccessEnd) -> bool {
+        match end {
+            AccessEnd::IssuerReplaced => self.has_unknown_change,
+            AccessEnd::PermissionWithdrawn => self.has_unknown_grant,
+            AccessEnd::TokenRevoked | AccessEnd::JwtExpired => false,
+        }
+    }
+
     async fn put_issuer(&mut self, issuer: Issuer<'_>) {
         let request = Request::http("POST /v1/issuers", issuer.to_json());
+        let had_unknown_outcome = self.change(&request).await;
+        self.has_unknown_change |= had_unknown_outcome;
+    }
+
+    /// Sends a change until it succeeds. Returns whether an attempt had an unknown outcome.
+    async fn change(&mut self, request: &Request) -> bool {
+        let mut had_unknown_outcome = false;
         loop {
-            match self.admin.send(&request).await {
-                Ok(response) if response.is_success() => return,
-                Ok(response) => self.has_unknown_change |= response.is_unknown(),
-                Err(error) => self.has_unknown_change |= error == SendError::Unknown,
+            match self.admin.send(request).await {
+                Ok(response) if response.is_success() => return had_unknown_outcome,
+                Ok(response) => had_unknown_outcome |= response.is_unknown(),
+                Err(error) => had_unknown_outcome |= error == SendError::Unknown,
             }
             Connection::back_off().await;
         }
     }
+}
+
+fn basic_identity(name: &str) -> serde_json::Value {
+    json!({"name": name, "rights": [BASIC_PERMISSION]})
 }

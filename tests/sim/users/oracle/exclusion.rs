@@ -31,10 +31,13 @@ impl Holders {
     }
 }
 
-/// Work under a lock, which lasts until this value is dropped.
+/// Work under a lock, which lasts until this value is dropped, except while its process is suspended.
 pub(crate) struct Work {
     oracle: Arc<Mutex<UserOracle>>,
+    /// The lock and the client.
     key: (String, String),
+    mode: Mode,
+    sent_at: u64,
 }
 
 impl Work {
@@ -46,25 +49,38 @@ impl Work {
         mode: Mode,
         sent_at: u64,
     ) -> Self {
-        let mut oracle = lock(shared);
+        let key = (name.to_owned(), client.to_owned());
+        let work = Self { oracle: Arc::clone(shared), key, mode, sent_at };
+        work.enter(&mut lock(shared));
+        work
+    }
+
+    /// Starts another step of the work. After a suspension, another client may have the lock.
+    pub(crate) fn step(&self) {
+        let mut oracle = lock(&self.oracle);
+        if !oracle.holders.working.contains_key(&self.key) {
+            oracle.coverage.reach("a job that continued after a suspension");
+            self.enter(&mut oracle);
+        }
+    }
+
+    fn enter(&self, oracle: &mut UserOracle) {
+        let (name, client) = &self.key;
         oracle.trace.note_text("work", &format!("{name} {client}"));
         for ((other_lock, other), (other_mode, other_sent_at)) in &oracle.holders.working {
             if other_lock != name {
                 continue;
             }
-            if (mode, *other_mode) == (Mode::Shared, Mode::Shared) {
+            if (self.mode, *other_mode) == (Mode::Shared, Mode::Shared) {
                 oracle.coverage.reach("two jobs that shared a lock");
-            } else if !oracle.may_be_harmed(name, None, sent_at.min(*other_sent_at)) {
+            } else if !oracle.may_be_harmed(name, None, self.sent_at.min(*other_sent_at)) {
                 oracle.report(format!(
                     "overlap: {client} works under {name} beside {other}, which sent its acquire at \
                      {other_sent_at} ms"
                 ));
             }
         }
-
-        let key = (name.to_owned(), client.to_owned());
-        oracle.holders.working.insert(key.clone(), (mode, sent_at));
-        Self { oracle: Arc::clone(shared), key }
+        oracle.holders.working.insert(self.key.clone(), (self.mode, self.sent_at));
     }
 }
 
@@ -78,6 +94,12 @@ impl Drop for Work {
 }
 
 impl UserOracle {
+    /// Interrupts the work of the clients whose names have this prefix. No client can stop the step
+    /// in which it is suspended, but it must not start another step without its lock.
+    pub(crate) fn record_suspension(&mut self, prefix: &str) {
+        self.holders.working.retain(|(_, client), _| !client.starts_with(prefix));
+    }
+
     /// Checks the token with which a client starts to work.
     pub(crate) fn check_token(&mut self, lock: &str, token: u64) {
         if let Some(last) = self.holders.last_tokens.insert(lock.to_owned(), token)

@@ -6,6 +6,7 @@
 //! | `versions` | No earlier request undoes an acknowledged write. |
 //! | `availability` | A job that can reach a working quorum keeps its lock and its queue position. |
 //! | `runs` | The history shows no success for a job that did not run. |
+//! | `tasks` | No task disappears from a queue before it has run. |
 //! | `leftovers` | In the end, nothing is held or queued for a client that has gone. |
 //!
 //! The first two have the limits in `late_requests`, for which the network tells when a node could
@@ -16,6 +17,7 @@ mod exclusion;
 mod late_requests;
 mod leftovers;
 mod runs;
+mod tasks;
 mod versions;
 
 use std::collections::BTreeSet;
@@ -42,6 +44,7 @@ pub(super) struct UserOracle {
     numbers: BTreeSet<(&'static str, u64)>,
     /// The fencing tokens with which a scheduled job has started to work.
     started_runs: BTreeSet<u64>,
+    tasks: tasks::Tasks,
     queues: availability::Queues,
     leftovers: leftovers::Leftovers,
     /// It shows what a client retries if the run does not end.
@@ -60,6 +63,7 @@ impl UserOracle {
             writes: Vec::new(),
             numbers: BTreeSet::new(),
             started_runs: BTreeSet::new(),
+            tasks: tasks::Tasks::default(),
             queues: availability::Queues::default(),
             leftovers: leftovers::Leftovers::default(),
             last_exchange: None,
