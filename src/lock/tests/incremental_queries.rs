@@ -13,7 +13,7 @@ use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::overview::{OverviewParams, OverviewSearch};
-use oarlock_core::time::{LeaseTime, LockDelay, Wait};
+use oarlock_core::time::{LockDelay, Wait};
 
 fn apply(machine: &mut Machine, command: Command) {
     let commands = vec![(machine.now().plus_ms(1), command)];

@@ -179,7 +179,9 @@ async fn forwarded_thaw_lifts_only_freezes_that_were_read() {
         pair.apply_on_both(&shared_on(frozen.clone(), 103));
     });
     assert!(matches!(&result, Ok(Outcome::ForceReleased(ended)) if ended.len() == 2), "{result:?}");
-    assert_eq!(pair.leader_node.with_machine(|machine| machine.tokens_of(&frozen)), [Token(3)]);
+    let tokens: Vec<Token> =
+        pair.leader_node.with_machine(|machine| machine.tokens_of(&frozen).collect());
+    assert_eq!(tokens, [Token(3)]);
 }
 
 /// A retry would end nothing, which looks like a conflict, and the next read would show a new holder.
