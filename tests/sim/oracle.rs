@@ -45,7 +45,7 @@ pub(crate) struct Oracle {
     trace: Trace,
     coverage: FaultCoverage,
     /// `None` if only replication is checked.
-    log_oracle: Option<LogOracle>,
+    log_checks: Option<LogOracle>,
     invariants: Vec<Box<dyn Invariant>>,
     /// Hash of the events and outcomes of each entry, by its index.
     effects: BTreeMap<u64, u64>,
@@ -71,7 +71,7 @@ impl Oracle {
             now,
             trace,
             coverage: coverage.clone(),
-            log_oracle: Some(LogOracle::default()),
+            log_checks: Some(LogOracle::default()),
             invariants: invariants::all(coverage),
             effects: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -87,7 +87,7 @@ impl Oracle {
 
     /// Turns off the invariants that rely on the labels and reports of `clients`.
     pub(crate) fn check_only_replication(&mut self) {
-        self.log_oracle = None;
+        self.log_checks = None;
         self.invariants = invariants::of_replication();
     }
 
@@ -172,8 +172,8 @@ impl Oracle {
     }
 
     fn check_log(&mut self, index: u64, entry: &Entry<'_>) {
-        let Some(log_oracle) = &mut self.log_oracle else { return };
-        match log_oracle.check_entry(entry.commands, entry.events, entry.outcomes) {
+        let Some(log_checks) = &mut self.log_checks else { return };
+        match log_checks.check_entry(entry.commands, entry.events, entry.outcomes) {
             Ok(reached) => reached.into_iter().for_each(|situation| self.coverage.reach(situation)),
             Err(why) => self.report_violation(format!("{why}, in entry {index}")),
         }

@@ -24,7 +24,7 @@ use super::wire::translate;
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request that is still not queued is polled again after this fraction of its time so far, if
-/// that is longer. Thousands of requests may be behind a backlog, which their polls must not prolong.
+/// that is longer. Thousands of requests may be behind a backlog, and their polls would prolong it.
 const QUEUE_POLL_BACKOFF_DIVISOR: u32 = 8;
 
 /// Maximum time that an acquire waits for its lock on a multiplexed connection. It is below the 250
@@ -159,11 +159,11 @@ impl App {
     }
 
     async fn until_waiter_is_queued(&self, waiter: &WaiterKey) {
-        let mut waited = Duration::ZERO;
+        let mut elapsed = Duration::ZERO;
         while !self.is_queued(waiter).await {
-            let interval = QUEUE_POLL_INTERVAL.max(waited / QUEUE_POLL_BACKOFF_DIVISOR);
+            let interval = QUEUE_POLL_INTERVAL.max(elapsed / QUEUE_POLL_BACKOFF_DIVISOR);
             tokio::time::sleep(interval).await;
-            waited += interval;
+            elapsed += interval;
         }
     }
 

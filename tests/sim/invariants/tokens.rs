@@ -9,7 +9,7 @@ use super::{ClientResponse, Entry, Invariant, Observation};
 
 #[derive(Default)]
 pub(super) struct Tokens {
-    tokens: BTreeSet<Token>,
+    issued: BTreeSet<Token>,
     leases: BTreeMap<LeaseId, Token>,
     /// The highest token in any response, by time.
     observed: BTreeMap<u64, Token>,
@@ -27,7 +27,7 @@ impl Invariant for Tokens {
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for grant in entry.grants() {
             self.leases.insert(grant.lease_id, grant.token);
-            self.tokens.insert(grant.token);
+            self.issued.insert(grant.token);
         }
         Ok(())
     }
@@ -41,7 +41,7 @@ impl Invariant for Tokens {
             let known = self.leases.get(&grant.lease_id);
             // A session that acquires a lock again gets another lease on its grant. No event
             // reports that lease.
-            let shares = grant.session_id.is_some() && self.tokens.contains(&grant.token);
+            let shares = grant.session_id.is_some() && self.issued.contains(&grant.token);
             let again = known.is_none() && shares;
             if known != Some(&grant.token) && !again {
                 return Err(format!("{label} was told {grant:?}, the log has {known:?}"));
