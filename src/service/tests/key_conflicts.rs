@@ -152,32 +152,3 @@ async fn large_renewal_never_reports_key_that_expired_during_its_run() {
         assert_eq!(reports_both, is_held, "with a TTL of {ttl_ms} ms");
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn losers_of_race_for_free_key_do_not_wait_for_each_other() {
-    const RUN: Duration = Duration::from_millis(10);
-    let (_node, service) = leader();
-    let service = &service;
-    let run = |keys: Arc<KeySnapshot>| async move {
-        sleep(RUN).await;
-        let is_free = keys.views[&key("lock")] == KeyView::Free;
-        let mut writes = WriteSet::default();
-        if is_free {
-            let owner = Owner::new("racer").expect("the owner is valid");
-            let payload = Payload::new(b"mine").expect("the payload is valid");
-            writes.by_name.insert(key("lock"), service.put_payload(owner, payload));
-        }
-        Ok(TxnDecision::Done(is_free, writes))
-    };
-
-    let request = RequestContext::default();
-    let started = Instant::now();
-    let racers = (0..100).map(|_| service.compute(&request, [key("lock")].into(), run));
-    let results = futures_util::future::join_all(racers).await;
-
-    let has_won = results
-        .into_iter()
-        .map(|result| result.expect("the request is answered").expect("the entry commits").value);
-    assert_eq!(has_won.filter(|has_won| *has_won).count(), 1);
-    assert!(started.elapsed() < 5 * RUN, "{:?}", started.elapsed());
-}

@@ -13,10 +13,6 @@
 //! checks this, so a result never depends on a stale read. After a conflict, the leader returns the
 //! current state and latches the keys until the closure has run again.
 //!
-//! A first run that finds all its keys free takes no latches. That is how a lock is acquired, and
-//! all its waiters may try at once. The losers have nothing to write, but latches would make them
-//! find that out one after another, and the winner's release would wait behind them.
-//!
 //! A transaction has at most 256 keys, but Redisson renews more with one script: each of its 100
 //! read locks has a key for every thread that holds it. Such a closure ([`TxnDecision::Renews`]) is
 //! committed in parts. It runs on one linearizable read, and takes effect as if it had preceded the
@@ -331,14 +327,7 @@ impl Service {
         progress: &mut Progress,
     ) -> Result<Commit, ServiceError> {
         let command = as_command(keys, writes);
-        // A crowd may race for a free lock; see the module comment.
-        let is_race = keys.age == ReadFreshness::Any
-            && keys.views.values().all(|view| *view == KeyView::Free);
-        let response = if is_race {
-            self.send(context, typed::latched_txn(RpcRequest::Propose(command))).await?
-        } else {
-            self.transact_latched(context, progress.latch_id.take(), command).await?
-        };
+        let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
 
         let latched = match response.body {
             // The leader returns the current state, and keeps the keys latched for the retry.
