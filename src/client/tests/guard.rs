@@ -316,7 +316,7 @@ async fn lost_completes_while_the_runtime_that_renews_is_busy() {
         let _given_up = tell.send(executor.block_on(lost));
     });
     let lost = timeout(TIMEOUT, told).await.expect("no timeout").expect("no panic");
-    assert!(lost.to_string().contains("busy"), "{lost}");
+    assert!(lost.to_string().contains("blocked"), "{lost}");
     go_on.send(()).expect("the receiver waits");
     holder.join().expect("the thread succeeds");
 }
