@@ -72,7 +72,7 @@ async def nightly_unit(host: Host) -> list[str]:
 
 
 async def worker_unit(host: Host) -> list[str]:
-    return await under_systemd(host, "worker.service", block(WORKER_UNIT))
+    return await under_systemd(host, "worker.service", block(WORKER_UNIT, "[Service]"))
 
 
 def container_command(host: Host, container: dict[str, Any]) -> list[str]:
