@@ -144,8 +144,13 @@ impl WaitQueue {
         state.last_ticket += 1;
         let number = state.last_ticket;
 
-        state.edit(key, |waits| waits.local.insert(number, Arc::clone(&changed)));
-        state.dispatch();
+        // No local waiter exists while a connection is unused, so this overtakes nobody.
+        if state.free_connections > 0 {
+            state.free_connections -= 1;
+            state.locks.entry(key).or_default().connected += 1;
+        } else {
+            state.edit(key, |waits| waits.local.insert(number, Arc::clone(&changed)));
+        }
         Ticket { queue: self, key, number, changed }
     }
 }
@@ -173,7 +178,7 @@ impl Ticket<'_> {
         let state = self.queue.state();
         let waits = state.locks.get(&self.key)?;
 
-        // `dispatch` removes a waiter from the local queue when it assigns a connection.
+        // A waiter with a connection is not in the local queue.
         if !waits.local.contains_key(&self.number) {
             return Some(WaitAction::Connect);
         }
