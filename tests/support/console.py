@@ -31,6 +31,8 @@ TIMEOUT_S = 120
 _VARYING = r"\b(\w*\d\w*|Mon|Tue|Wed|Thu|Fri|Sat|Sun|Jan|Feb|Mar|Apr|May|Ju[nl]|Aug|Sep|Oct|Nov|Dec)\b"
 #: Consecutive replaced words, with their units of time.
 _RUN = r"#( (#|(ms|s|m|min|h)\b))*"
+#: The notice that `oarlock run` prints if a renewal finds a waiter.
+_WAITER_NOTICE = re.compile(r"^oarlock: \S+ is requested by .*$", re.MULTILINE)
 
 
 def normalize(text: str) -> str:
@@ -62,7 +64,10 @@ class Terminal:
 
     def wait_for_shown_output(self, page: str) -> None:
         def read() -> str:
-            return self._screen.read_text(errors="replace").replace(self._directory, SHOWN_DIRECTORY)
+            output = self._screen.read_text(errors="replace").replace(self._directory, SHOWN_DIRECTORY)
+            # The first renewal comes at a random time, so a short command may or may not see a waiter.
+            is_notice_expected = _WAITER_NOTICE.search(self.shown) is not None
+            return output if is_notice_expected else _WAITER_NOTICE.sub("", output)
 
         try:
             eventually("the output matches", lambda: normalize(read()) == normalize(self.shown), TIMEOUT_S)
