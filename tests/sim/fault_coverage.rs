@@ -50,6 +50,7 @@ pub(crate) const REACHED: &[&str] = &[
     "a build superseded",
     "a build granted after a higher one of another pipeline",
     "an older build granted by an override",
+    "a build granted after an override",
     "a lock closed after its work was stopped",
     "a failure reported again",
     "a kept lock released by its id",

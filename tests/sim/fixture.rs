@@ -12,7 +12,7 @@ use oarlock_service::replicator::Replicator as _;
 use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use tokio::sync::oneshot;
 
-use crate::clients::serve;
+use crate::clients::{ConnectionKind, serve};
 use crate::cluster::Cluster;
 use crate::fault_coverage::FaultCoverage;
 use crate::invariants::{ClientResponse, LABEL_KEY, Observation};
@@ -93,7 +93,9 @@ impl Fixture {
         let (handle, service) = self.cluster.listeners.service(1).expect("node 1 runs");
         let (close, hangup) = oneshot::channel();
         let request = RpcRequest::Propose(acquire.into());
-        handle.spawn(async move { serve(&service, request, hangup).await });
+        handle.spawn(
+            async move { serve(&service, ConnectionKind::Dedicated, request, hangup).await },
+        );
 
         let (oracle, now) = (Arc::clone(&self.oracle), self.cluster.now.clone());
         move || {

@@ -3,11 +3,14 @@
 //! connection was closed, and reports that to the leader first, as the HTTP protocol does.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use oarlock_core::command::Operation;
 use oarlock_core::ids::LeaseId;
+use oarlock_service::gateway::forwarding::batching::CommandBatch;
+use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::{Service, deadline_of};
@@ -15,8 +18,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::outcome::outcome;
 use crate::fault_coverage::FaultCoverage;
-use crate::invariants::{ClientResponse, Effect, Observation};
+use crate::invariants::{ClientResponse, Effect, Observation, grants_in};
 use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::trace::{Now, lock};
@@ -67,10 +71,44 @@ impl Listeners {
     }
 }
 
+/// The ways in which a node serves the requests of a connection.
+#[derive(Clone, Copy)]
+pub(crate) enum ConnectionKind {
+    Dedicated,
+    /// A request goes to the leader in a batch if it can.
+    Multiplexed,
+}
+
+impl ConnectionKind {
+    async fn call(
+        self,
+        service: &Service,
+        request: RpcRequest,
+    ) -> Result<RpcResponse, ServiceError> {
+        match self {
+            Self::Dedicated => {
+                let deadline = deadline_of(&request);
+                service.call(request, deadline).await
+            }
+            Self::Multiplexed => {
+                let (context, batch) = (RequestContext::default(), CommandBatch::default());
+                // The request is polled first, so it has joined the batch when that is taken.
+                let (result, ()) = tokio::join!(
+                    biased;
+                    service.call_in_batch(&context, Some(&batch), request, pending()),
+                    async { service.propose_batch(batch.take()).await },
+                );
+                result
+            }
+        }
+    }
+}
+
 /// Serves the request of one connection until it has a result, or until `hangup` resolves. A client
 /// whose node sees it close the connection sends the first lease id of its acquire.
 pub(crate) async fn serve(
     service: &Service,
+    kind: ConnectionKind,
     request: RpcRequest,
     hangup: oneshot::Receiver<LeaseId>,
 ) -> Option<Result<RpcResponse, ServiceError>> {
@@ -79,11 +117,10 @@ pub(crate) async fn serve(
             service.report_client_closed(lease_id).await;
         }
     };
-    let deadline = deadline_of(&request);
     tokio::select! {
         biased;
         () = hung_up => None,
-        result = service.call(request, deadline) => Some(result),
+        result = kind.call(service, request) => Some(result),
     }
 }
 
@@ -122,8 +159,9 @@ impl ClientEnv {
         let (reply, answered) = oneshot::channel();
         let (close, hangup) = oneshot::channel();
         let waiter = waiter_of(&request);
+        let kind = *random.pick(&[ConnectionKind::Dedicated, ConnectionKind::Multiplexed]);
         handle.spawn(async move {
-            if let Some(result) = serve(&service, request, hangup).await {
+            if let Some(result) = serve(&service, kind, request, hangup).await {
                 let _gone = reply.send(result);
             }
         });
@@ -146,6 +184,9 @@ impl ClientEnv {
         let answer =
             answer.ok_or_else(|| Observation::Unknown("the connection broke".to_owned()))?;
         sleep(Duration::from_millis(random.within(0, 3))).await;
+        if let Ok(response) = &answer {
+            self.check_deadlines(response);
+        }
         answer.map_err(|error| {
             let why = error.to_string();
             if error.is_not_applied() {
@@ -154,6 +195,16 @@ impl ClientEnv {
                 Observation::Unknown(why)
             }
         })
+    }
+
+    /// P3: no response reports a grant that has already expired.
+    fn check_deadlines(&self, response: &RpcResponse) {
+        for grant in outcome(response).into_iter().flat_map(grants_in) {
+            if grant.deadline.is_some_and(|deadline| deadline <= response.now) {
+                let why = format!("expired grant: a response at {:?} has {grant:?}", response.now);
+                lock(&self.oracle).report_violation(why);
+            }
+        }
     }
 
     /// Reports an observation to the oracle.

@@ -9,12 +9,12 @@ use oarlock_core::command::{
 };
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason, RequestId, Value};
 use oarlock_core::outcome::{Grant, Outcome, Rejection};
-use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
+use oarlock_core::time::{Grace, LockDelay, MaxHold, Wait};
 use oarlock_service::rpc::messages::{Query, ResponseBody, RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
 use super::outcome::{conclude_claim, conclude_rejection, conclude_release, outcome};
-use super::work::{Client, REQUEST_TIMEOUT, Request, metadata, name_of};
+use super::work::{Client, REQUEST_TIMEOUT, Request, metadata};
 use crate::invariants::{DELAY_KEY, FORCED_FOR_MS, FORCED_GENTLY, Observation, noted};
 
 impl Client {
@@ -116,9 +116,7 @@ impl Client {
             label: format!("h{}-{}", self.id, self.claims),
             names: vec![grant.name.clone()],
             modes: vec![grant.mode],
-            term: LeaseLifetime::Ttl(
-                Ttl::new(self.random.within(600, 4_000)).expect("the TTL is valid"),
-            ),
+            term: self.draw_ttl(),
             wait_ms: 0,
             grace_ms: 0,
             delay_ms,
@@ -149,12 +147,12 @@ impl Client {
     /// clears a lock-delay. Sometimes freezes locks, deletes a value or removes a waiter instead.
     pub(super) async fn operate(&mut self) {
         if self.random.per_mille(200) {
-            let one = name_of(self.random.within(0, self.locks));
+            let one = self.draw_lock();
             let all = LockName::new("lock/").expect("the name is valid");
             let covered = if self.random.per_mille(500) { all } else { one };
             return self.freeze(covered).await;
         }
-        let name = name_of(self.random.within(0, self.locks));
+        let name = self.draw_lock();
         if self.random.per_mille(300) {
             let request = RpcRequest::Propose(Operation::DeleteValue { name }.into());
             let conclude =
@@ -250,7 +248,7 @@ impl Client {
     }
 
     pub(super) async fn look(&mut self) {
-        let name = name_of(self.random.within(0, self.locks));
+        let name = self.draw_lock();
         let request = RpcRequest::Read(Query::Lock { name, waiters_max: 10 });
         self.send_request(request, REQUEST_TIMEOUT, conclude_look).await;
     }

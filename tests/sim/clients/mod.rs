@@ -4,6 +4,7 @@
 
 mod connection;
 mod failures;
+mod habits;
 mod holding;
 mod named;
 mod options;
@@ -15,5 +16,5 @@ mod watcher;
 mod work;
 mod workload;
 
-pub(crate) use connection::{ClientEnv, Listeners, serve};
+pub(crate) use connection::{ClientEnv, ConnectionKind, Listeners, serve};
 pub(crate) use workload::ServiceClients;

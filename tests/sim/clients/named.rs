@@ -35,52 +35,68 @@ const BRIEF_TTL_MS: u64 = 300;
 impl Client {
     pub(crate) async fn run_by_name(mut self) {
         while !self.stop.load(Ordering::Relaxed) {
-            sleep(Duration::from_millis(self.random.within(50, 600))).await;
+            sleep(Duration::from_millis(self.random.within(50, self.habits.pause_ms_max))).await;
             let name = *self.random.pick(&HOLDERS);
-            match self.random.within(0, 20) {
-                0..2 => self.start_tick().await,
-                2 => self.freeze(lock_name(LOCKS[0])).await,
-                3..5 => self.run_nested(name).await,
+            if self.random.per_mille(self.habits.deployment_per_mille) {
+                self.deploy(name).await;
+                continue;
+            }
+            match self.random.within(0, 25) {
+                0..4 => self.start_tick().await,
+                4..6 => self.freeze(lock_name(LOCKS[0])).await,
+                6..10 => self.run_nested(name).await,
                 _ => {
                     let command = self.command_by_name(name);
-                    let is_inside = matches!(&command.operation, Operation::Acquire(acquire)
-                        if acquire.lifetime != LeaseLifetime::Forever);
-                    let grants = self.send_by_name(name, command).await;
-                    if is_inside {
-                        self.work_inside(grants).await;
-                    }
+                    self.run_command(name, command).await;
                 }
             }
         }
     }
 
+    async fn deploy(&mut self, name: &str) {
+        let kind = match self.random.within(0, 13) {
+            0..6 => persistent(self.random.per_mille(250)),
+            6..10 => LeaseKind::CommandScoped,
+            _ => LeaseKind::Inherited { enclosing: Vec::new() },
+        };
+        let now_ms = self.env.now.ms();
+        let acquire = deployment(name, kind, &self.option_rates, now_ms, &mut self.random);
+        self.run_command(name, acquire.into()).await;
+    }
+
+    /// Sends a command, and works under its leases unless they are persistent.
+    async fn run_command(&mut self, name: &str, command: Command) {
+        let is_inside = matches!(&command.operation, Operation::Acquire(acquire)
+            if acquire.lifetime != LeaseLifetime::Forever);
+        let grants = self.send_by_name(name, command).await;
+        if is_inside {
+            self.work_inside(grants).await;
+        }
+    }
+
     fn command_by_name(&mut self, name: &str) -> Command {
         let holder = holder_id(name);
-        let (rates, now_ms) = (&self.option_rates, self.env.now.ms());
         let random = &mut self.random;
-        let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
-        let acquire = match random.within(0, 26) {
-            0..6 => deployment(name, persistent(random.per_mille(250)), rates, now_ms, random),
-            6..10 => deployment(name, LeaseKind::CommandScoped, rates, now_ms, random),
-            10..13 => deployment(name, inherited, rates, now_ms, random),
-            13..17 => {
+        let acquire = match random.within(0, 13) {
+            0..4 => {
+                let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
                 let kind = if random.per_mille(300) { persistent(false) } else { inherited };
                 let mut acquire = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
                 acquire.extras_mut().options.is_any = true;
                 acquire
             }
-            17 => {
+            4 => {
                 let ttl =
                     NewHolderTtl::AtLeast(HolderTtl::new(BRIEF_TTL_MS).expect("the TTL is valid"));
                 let kind = LeaseKind::Persistent { ttl, is_background: false };
                 request(name, kind, &[BRIEF_LOCK], Mode::Shared, 0, random)
             }
-            18..22 => {
+            5..9 => {
                 let renew =
                     RenewHolder { holder, ttl: NewHolderTtl::Keep, lock: None, request_id: None };
                 return renew.into();
             }
-            22..24 => {
+            9..11 => {
                 let request_id = Some(RequestId(random.next_u128()));
                 let release =
                     ReleaseHolder { holder, lock: None, only_abandoned: false, request_id };
@@ -177,7 +193,7 @@ fn deployment(
         vec![*random.pick(&LOCKS)]
     };
     let mode = if random.per_mille(rates.shared) { Mode::Shared } else { Mode::Exclusive };
-    let wait_ms = if random.per_mille(700) { random.within(100, 3_000) } else { 0 };
+    let wait_ms = if random.per_mille(rates.wait) { random.within(100, 3_000) } else { 0 };
     let mut acquire = request(name, kind, &locks, mode, wait_ms, random);
     rates.add_to(&mut acquire, name, now_ms, random);
     acquire

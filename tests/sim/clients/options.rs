@@ -25,6 +25,7 @@ pub(super) struct OptionRates {
     max_hold: u64,
     pub(super) shared: u64,
     pub(super) both_locks: u64,
+    pub(super) wait: u64,
     /// How many of [`PIPELINES`] deploy. With one, all builds compete.
     pipelines: usize,
 }
@@ -41,6 +42,7 @@ impl OptionRates {
             max_hold: *random.pick(&[0, 0, 200, 600]),
             shared: *random.pick(&[0, 400]),
             both_locks: *random.pick(&[0, 200]),
+            wait: *random.pick(&[100, 700, 700]),
             pipelines: *random.pick(&[1, PIPELINES.len()]),
         }
     }

@@ -26,8 +26,8 @@ impl Client {
     pub(super) async fn change_session(&mut self) {
         let Some((session_id, _)) = self.session else { return self.open_session().await };
         match self.random.within(0, 10) {
-            0..6 => self.renew_session().await,
-            6..8 => {
+            0..4 => self.renew_session().await,
+            4..8 => {
                 self.session = None;
                 let request = RpcRequest::Propose(Operation::CloseSession { session_id }.into());
                 let conclude = |reply: &RpcResponse| match outcome(reply) {

@@ -2,7 +2,7 @@
 //! without a wait, through one node or two concurrently. It retries requests whose outcome is
 //! unknown, and then uses its grants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,6 +15,7 @@ use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
 use super::ClientEnv;
+use super::habits::Habits;
 use super::options::OptionRates;
 use super::outcome::{conclude_claim, outcome};
 use crate::invariants::{DELAY_KEY, Effect, LABEL_KEY, Observation};
@@ -31,7 +32,7 @@ pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) env: ClientEnv,
     pub(crate) random: Random,
-    pub(crate) locks: u64,
+    pub(super) habits: Habits,
     pub(super) option_rates: OptionRates,
     pub(crate) stop: Arc<AtomicBool>,
     pub(crate) claims: u64,
@@ -62,10 +63,9 @@ impl Client {
         while !self.stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.random.within(1, 150))).await;
             match self.random.within(0, 100) {
-                0..73 => self.take(false).await,
-                73..86 => self.take(true).await,
-                86..93 => self.look().await,
-                93..97 => self.operate().await,
+                0..81 => self.take().await,
+                81..88 => self.look().await,
+                88..92 => self.operate().await,
                 _ => self.change_session().await,
             }
         }
@@ -114,21 +114,29 @@ impl Client {
         }
     }
 
-    fn request(&mut self, several: bool) -> Request {
-        self.claims += 1;
-        let mut names: Vec<LockName> = if several {
-            let all: Vec<u64> = (0..self.locks).collect();
-            self.random.some_of(&all).into_iter().map(name_of).collect()
+    pub(super) fn draw_lock(&mut self) -> LockName {
+        name_of(self.random.within(0, self.habits.locks))
+    }
+
+    pub(super) fn draw_ttl(&mut self) -> LeaseLifetime {
+        let ttl_ms = if self.random.per_mille(self.habits.short_ttl_per_mille) {
+            self.random.within(100, 200)
         } else {
-            vec![name_of(self.random.within(0, self.locks))]
+            self.random.within(600, 4_000)
         };
-        names.truncate(3);
+        LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("the TTL is valid"))
+    }
+
+    fn request(&mut self) -> Request {
+        self.claims += 1;
+        let is_multi_lock = self.random.per_mille(self.habits.multi_lock_per_mille);
+        let draws = if is_multi_lock { 3 } else { 1 };
+        let names: BTreeSet<LockName> = (0..draws).map(|_| self.draw_lock()).collect();
+        let names = Vec::from_iter(names);
         let modes = names.iter().map(|_| self.mode()).collect();
         let term = match self.session {
             Some((id, _)) if self.random.per_mille(500) => LeaseLifetime::Session(id),
-            Some(_) | None => LeaseLifetime::Ttl(
-                Ttl::new(self.random.within(600, 4_000)).expect("the TTL is valid"),
-            ),
+            Some(_) | None => self.draw_ttl(),
         };
         let waits = self.random.per_mille(650);
         let wait_ms = if waits { self.random.within(100, 6_000) } else { 0 };
@@ -228,8 +236,8 @@ impl Client {
 
     /// Acquires locks and uses them. A request with an id is retried up to three times while its
     /// outcome is unknown.
-    async fn take(&mut self, several: bool) {
-        let mut request = self.request(several);
+    async fn take(&mut self) {
+        let mut request = self.request();
         for _ in 0..4 {
             let call = RpcRequest::Propose(self.command(&request));
             let hangs_up = self.random.per_mille(100);

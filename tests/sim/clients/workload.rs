@@ -8,6 +8,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::connection::ClientEnv;
+use super::habits::Habits;
 use super::named::probe_by_name;
 use super::options::OptionRates;
 use super::probe::probe;
@@ -63,7 +64,7 @@ impl ServiceClients {
             coverage: cluster.common.coverage.clone(),
             nodes,
         };
-        let locks = random.within(2, 8);
+        let habits = Habits::draw(&mut random);
         let runtime = runtime(&mut random);
         let stop: Arc<AtomicBool> = Arc::default();
         let client_count = JOBS + random.within(6, 20);
@@ -73,7 +74,7 @@ impl ServiceClients {
             id,
             env: env.clone(),
             random: random.fork(),
-            locks,
+            habits,
             option_rates,
             stop: Arc::clone(&stop),
             claims: 0,
@@ -100,7 +101,7 @@ impl ServiceClients {
         }
         let watchers = (1..=WATCHERS).map(|id| Watcher::new(id, env.clone(), random.fork()));
         let watchers = watchers.collect();
-        Self { runtime, tasks, stop, watchers, env, locks, random }
+        Self { runtime, tasks, stop, watchers, env, locks: habits.locks, random }
     }
 }
 

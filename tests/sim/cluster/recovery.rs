@@ -1,5 +1,5 @@
 //! Checks that the time to recover does not depend on the faults: within 10 s after the last one
-//! has ended, a write succeeds at every member.
+//! has ended, every member is ready, and a write succeeds there.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The check that runs from the end of all faults until the cluster has recovered.
 pub(super) struct RecoveryCheck {
     healed_at: u64,
-    /// The members at which a write has succeeded since then.
+    /// The members that have been ready after a successful write since then.
     served: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -34,7 +34,7 @@ impl RecoveryCheck {
 }
 
 impl Cluster {
-    /// Returns whether a write has succeeded at every member since the last [`Cluster::heal`].
+    /// Returns whether every member has recovered since the last [`Cluster::heal`].
     pub(crate) fn has_recovered(&self) -> bool {
         self.recovery.is_none()
     }
@@ -50,8 +50,7 @@ impl Cluster {
             return;
         }
         if elapsed_ms > RECOVERY_MS_MAX {
-            let why =
-                format!("recovery: no write at {unserved:?} for {elapsed_ms} ms after healing");
+            let why = format!("recovery: {unserved:?} serve nobody {elapsed_ms} ms after healing");
             lock(&self.common.oracle).report_violation(why);
             return;
         }
@@ -66,7 +65,10 @@ impl Cluster {
                 // The release of an unknown lease is committed, and changes no lock.
                 let release = Operation::Release { lease_id: LeaseId(0) };
                 let write = call_as_admin(&service, RpcRequest::Propose(release.into()));
-                if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, write).await {
+                // Just after a stall, a leader commits before it is ready and accepts waits again.
+                if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, write).await
+                    && service.readiness().is_ok()
+                {
                     lock(&served).insert(member);
                 }
             });

@@ -184,7 +184,7 @@ const KINDS: &[(&str, Kind)] = &[
     ("clone", copies::clone),
     ("revert", copies::revert),
     ("firewall", partitions::firewall),
-    ("region", regions::plan),
+    (regions::KIND, regions::plan),
     ("planned stop", restarts::plan),
 ];
 
@@ -253,6 +253,11 @@ const QUIET_MS: (u64, u64) = (9_000, 12_000);
 /// Probability, per mille, that a run has aimed faults if its users write by name.
 const AIMED_PER_MILLE: u64 = 600;
 
+/// Probability, per mille, that the nodes of a run without users are in different regions. Every
+/// request is then in flight for longer, and meets more of the other events. The shortest timeouts
+/// of users would let no request succeed.
+const SPREAD_PER_MILLE: u64 = 250;
+
 /// Draws the faults of a run that lasts this long, or until its last quiet time is over.
 pub(crate) fn plan(
     random: &mut Random,
@@ -268,6 +273,10 @@ pub(crate) fn plan(
         if breadth == Breadth::Narrow {
             return plan;
         }
+    }
+
+    if users.is_none() && random.per_mille(SPREAD_PER_MILLE) {
+        plan.add(coverage.plan(regions::KIND), regions::spread_all(random, nodes));
     }
 
     let kinds = draw_kinds(random, breadth, users.is_some());

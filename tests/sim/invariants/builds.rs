@@ -23,9 +23,9 @@ pub(super) type HighestBuilds = BTreeMap<String, u64>;
 
 /// The build of a request.
 pub(super) struct Build {
-    pipeline: String,
-    number: u64,
-    overrides: bool,
+    pub(super) pipeline: String,
+    pub(super) number: u64,
+    pub(super) overrides: bool,
 }
 
 impl Build {
@@ -47,7 +47,7 @@ impl Build {
 }
 
 /// The locks that a client has requested with an override. An override may lower the build of its
-/// lock, and no event shows when it does. The order of grants is therefore checked only until then.
+/// lock, and no event shows when it does. From then on, only `overrides.rs` checks the order.
 #[derive(Default)]
 pub(super) struct OverriddenLocks(BTreeSet<LockName>);
 

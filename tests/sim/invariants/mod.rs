@@ -19,6 +19,7 @@ pub(crate) mod joins;
 mod lease_validity;
 mod metadata;
 mod named;
+mod overrides;
 mod reads;
 mod rejections;
 mod sessions;
@@ -329,6 +330,7 @@ pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
         Box::new(joins::Joins::new(coverage.clone())),
         Box::new(ticks::Ticks::new(coverage.clone())),
         Box::new(builds::Builds::new(coverage.clone())),
+        Box::new(overrides::Overrides::new(coverage.clone())),
         Box::new(failures::Failures::new(coverage.clone())),
         Box::new(grace::Grace::new(coverage.clone())),
         Box::new(watch::Watch::new(coverage.clone())),
