@@ -163,7 +163,7 @@ fn check(seeds: &Seeds, sum: &Sum) -> String {
         missed.extend(sum.tally.never(faults::kinds(), are_long));
     }
     if sum.runs >= PAIR_COVERAGE_MIN_SEEDS && are_long {
-        // Only the real client runs during a partial fault, and its renewals are not observed.
+        // The renewals of the clients that run during a partial fault are not observed.
         let kinds = faults::kinds().filter(|kind| *kind != faults::partial::KIND);
         missed.extend(sum.tally.never_met(kinds));
     }

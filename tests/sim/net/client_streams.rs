@@ -30,7 +30,11 @@ struct Arrivals {
     /// A close before this time may count as a half-close.
     half_close_until: u64,
     close: Option<u64>,
+    /// A reset or a timeout, which the receiver reads only after the bytes before it.
+    error: Option<u64>,
     end: Option<u64>,
+    /// Whether the latest request of the stream is a write that has only a name.
+    is_write_by_name: bool,
 }
 
 impl Delivery {
@@ -39,7 +43,16 @@ impl Delivery {
     pub(crate) fn disconnect_visible_at(&self) -> Option<u64> {
         let arrivals = lock(&self.0);
         let disconnect = arrivals.close.filter(|at| *at >= arrivals.half_close_until);
-        disconnect.into_iter().chain(arrivals.end).min()
+        let error = arrivals.error.map(|at| at.max(arrivals.half_close_until));
+        [disconnect, error, arrivals.end].into_iter().flatten().min()
+    }
+
+    pub(crate) fn set_write_by_name(&self, is_write_by_name: bool) {
+        lock(&self.0).is_write_by_name = is_write_by_name;
+    }
+
+    pub(crate) fn is_write_by_name(&self) -> bool {
+        lock(&self.0).is_write_by_name
     }
 
     /// Records an arriving packet. An empty one closes the stream.
@@ -55,12 +68,16 @@ impl Delivery {
     /// Records a pause of the receiver that it may not have noticed.
     fn record_short_pause(&self, paused_at: u64, now: u64) {
         let mut arrivals = lock(&self.0);
-        if arrivals.close.is_none_or(|at| at >= paused_at) {
+        if [arrivals.close, arrivals.error].into_iter().flatten().all(|at| at >= paused_at) {
             arrivals.half_close_until = now + HALF_CLOSE_MS + DRIFT_MS;
         }
     }
 
-    /// Records that the receiver has closed the stream or lost it, or that its process has ended.
+    pub(super) fn record_error(&self, now: u64) {
+        lock(&self.0).error.get_or_insert(now);
+    }
+
+    /// Records that the receiver has closed the stream, or that its process has ended.
     pub(super) fn record_end(&self, now: u64) {
         lock(&self.0).end.get_or_insert(now);
     }
@@ -107,7 +124,7 @@ impl State {
                 self.coverage.reach("a close that never reached its node");
             }
             pipe.has_timed_out = true;
-            pipe.delivery.record_end(now);
+            pipe.delivery.record_error(now);
             pipe.reader.take().into_iter().for_each(std::task::Waker::wake);
             if let Some(responses) = self.pipes.get_mut(&other) {
                 responses.silent = true;
@@ -124,10 +141,10 @@ impl State {
             } else if bytes.starts_with(b"HTTP/1.1 429") {
                 self.coverage.reach("a request rejected by a quota");
             }
-        } else if !bytes.is_empty() && pipe.left {
-            self.coverage.reach("a request that arrived after its client had disconnected");
-        } else if bytes.is_empty() && !pipe.arrived.is_empty() {
-            self.coverage.reach("a request that was unread when its client disconnected");
+        } else if !bytes.is_empty() && pipe.left && pipe.delivery.is_write_by_name() {
+            self.coverage.reach("a write by name that arrived after its client had disconnected");
+        } else if bytes.is_empty() && pipe.has_unread_write_by_name() {
+            self.coverage.reach("a write by name that was unread at a close");
         }
     }
 }

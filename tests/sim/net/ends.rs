@@ -36,6 +36,14 @@ impl Socket {
         let PipeEnd { net, id } = &self.writer.0;
         lock(&net.state).pipes.get(id).map(|pipe| pipe.delivery.clone())
     }
+
+    /// Closes the stream with a reset, as a process does that exits with unread data.
+    pub(crate) fn reset(self) {
+        let PipeEnd { net, id } = &self.writer.0;
+        if let Some(pipe) = lock(&net.state).pipes.get_mut(id) {
+            pipe.closes_with_reset = true;
+        }
+    }
 }
 
 impl AsyncRead for Socket {
@@ -82,11 +90,8 @@ impl AsyncRead for Reader {
     ) -> Poll<io::Result<()>> {
         let mut state = lock(&self.0.net.state);
         let Some(pipe) = state.pipes.get_mut(&self.0.id) else { return Poll::Ready(Ok(())) };
-        if pipe.broken {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
-        }
-        if pipe.has_timed_out {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        if let Some(error) = pipe.read_error() {
+            return Poll::Ready(Err(error.into()));
         }
         let taken = buffer.remaining().min(pipe.arrived.len());
         if taken == 0 && !pipe.ended {

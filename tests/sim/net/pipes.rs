@@ -1,6 +1,7 @@
 //! A pipe is one direction of a stream. This module delivers, delays and drops its packets.
 
 use std::collections::VecDeque;
+use std::io;
 use std::task::Waker;
 
 use oarlock_raft::transport::wire::Purpose;
@@ -30,6 +31,8 @@ pub(super) struct Pipe {
     pub(super) reader_gone: bool,
     /// The writer has closed its end.
     pub(super) left: bool,
+    /// Its close breaks the stream on arrival.
+    pub(super) closes_with_reset: bool,
     /// An end lost its power, so nothing more is sent or delivered.
     pub(super) silent: bool,
     /// Since when the keep-alive probes of a client's stream have been lost.
@@ -60,6 +63,7 @@ impl Pipe {
             broken: false,
             reader_gone: false,
             left: false,
+            closes_with_reset: false,
             silent: false,
             probes_lost_since: None,
             has_timed_out: false,
@@ -75,6 +79,22 @@ impl Pipe {
     /// Whether it leads from a client to a node.
     pub(super) fn carries_requests(&self) -> bool {
         CLIENT_HOSTS.contains(&self.from)
+    }
+
+    pub(super) fn has_unread_write_by_name(&self) -> bool {
+        !self.arrived.is_empty() && self.delivery.is_write_by_name()
+    }
+
+    /// Returns the error that the next read reports. As on Linux, the bytes of a client's stream that
+    /// have arrived are read first. Between peers, an error discards them, like a loss in flight.
+    pub(super) fn read_error(&self) -> Option<io::ErrorKind> {
+        if self.port != PEER_PORT && !self.arrived.is_empty() {
+            None
+        } else if self.broken {
+            Some(io::ErrorKind::ConnectionReset)
+        } else {
+            self.has_timed_out.then_some(io::ErrorKind::TimedOut)
+        }
     }
 
     /// Returns what the trace records of a packet. The content of a client's stream differs between
@@ -102,7 +122,7 @@ impl State {
     pub(super) fn break_pipe(&mut self, id: u64) {
         if let Some(pipe) = self.pipes.get_mut(&id) {
             pipe.broken = true;
-            pipe.delivery.record_end(self.now.ms());
+            pipe.delivery.record_error(self.now.ms());
             pipe.flying.clear();
             pipe.reader.take().into_iter().chain(pipe.writer.take()).for_each(Waker::wake);
         }
@@ -266,7 +286,11 @@ impl State {
             if pipe.discards {
                 continue;
             }
-            if pipe.reader_gone && !bytes.is_empty() {
+            let resets = if bytes.is_empty() { pipe.closes_with_reset } else { pipe.reader_gone };
+            if resets {
+                if bytes.is_empty() && pipe.has_unread_write_by_name() {
+                    self.coverage.reach("a write by name that was unread at a reset");
+                }
                 self.break_pipe(id);
                 self.break_pipe(other);
                 return;

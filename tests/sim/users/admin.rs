@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::connection::Connection;
 use super::jobs::{HELD_LOCK, SCHEDULED_LOCK};
+use super::recipes::Recipe;
 use super::wire::{Request, Response};
 use super::{UserEnv, jwt, queues, sleep_ms};
 use crate::node::admin_token;
@@ -69,9 +70,11 @@ impl Admin {
     /// Lists the locks until nothing is held or queued for a client that has gone.
     async fn wait_until_nothing_is_left(&mut self) {
         let list = Request::http("GET /v1/locks?limit=100", "");
+        let read_huey = Recipe::Huey.inspect("");
         loop {
+            let huey = self.connection.send_until(&read_huey, Response::is_success).await;
             let listing = self.connection.send_until(&list, Response::is_success).await;
-            if self.env.oracle().is_clean(&listing.json("/locks")) {
+            if self.env.oracle().is_clean(&listing.json("/locks"), &huey.body) {
                 return;
             }
             sleep_ms(500).await;

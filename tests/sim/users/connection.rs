@@ -20,6 +20,9 @@ use crate::trace::lock;
 /// The delay before the retry of a failed request.
 const BACKOFF_MS: u64 = 150;
 
+/// Probability, per mille, that a client that gives up a request resets its connection.
+const RESET_PER_MILLE: u64 = 300;
+
 /// A node that cannot catch up within 1.5 s lists credentials from its own state.
 const CURRENT_LIST_MS_MAX: u64 = 1_400;
 
@@ -88,6 +91,10 @@ impl Connection {
         self.close_per_mille = 0;
     }
 
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
     /// Sends a request that depends on the state of the previous request's connection.
     pub(super) async fn send_without_reconnect(
         &mut self,
@@ -100,7 +107,7 @@ impl Connection {
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<Response, SendError> {
-        self.send_observed(request, |_, _| {}).await
+        self.send_observed(request, |_, delivery| delivery.set_write_by_name(false)).await
     }
 
     /// Sends a write that has only a name, at which the run may aim a fault. Calls `on_send` just
@@ -111,7 +118,8 @@ impl Connection {
         on_send: impl FnOnce(Delivery),
     ) -> Result<Response, SendError> {
         let write_receiver = Arc::clone(&self.env.write_receiver);
-        let on_send = |node, delivery| {
+        let on_send = |node, delivery: Delivery| {
+            delivery.set_write_by_name(true);
             *lock(&write_receiver) = Some(node);
             on_send(delivery);
         };
@@ -129,6 +137,7 @@ impl Connection {
         on_send(self.last_node, delivery.clone());
         if let Some((first, first_delivery)) = self.abandoned.take()
             && first == *request
+            && !request.is_read()
             && first_delivery.disconnect_visible_at().is_none()
         {
             self.env.coverage.reach("a retry that raced with its first copy");
@@ -136,6 +145,9 @@ impl Connection {
 
         let Ok((response, stays_open)) = self.exchange(&mut open, request).await else {
             self.abandoned = Some((request.clone(), delivery));
+            if self.random.per_mille(RESET_PER_MILLE) {
+                open.socket.into_inner().reset();
+            }
             return Err(SendError::Unknown);
         };
         self.env.oracle().record_response(request, &response);

@@ -23,6 +23,7 @@ mod jobs;
 mod jwt;
 mod mix;
 mod oracle;
+mod patient_holder;
 mod pollers;
 mod process;
 mod queues;
@@ -204,12 +205,14 @@ impl Users {
         Admin::new(self.connection(), self.random.fork())
     }
 
-    /// Starts jobs with the default settings, which must keep their locks and queue positions until
-    /// [`Workload::stop`].
+    /// Starts jobs with the default settings and one Redis client, which must keep their locks and
+    /// queue positions until [`Workload::stop`].
     pub(crate) fn start_patient_jobs(&mut self) {
         self.env.is_stopping.store(false, Ordering::Relaxed);
         self.env.oracle().expect_availability(true);
         self.job_processes.iter_mut().for_each(JobProcess::start_patient_jobs);
+        let holder = patient_holder::hold(self.connection());
+        self.scripts.spawn(holder);
     }
 }
 

@@ -28,11 +28,21 @@ const DEADLINE_MARGIN_MS: u64 = 1_500;
 /// Probability, per mille, that a holder dies, so that an operator releases its lock by name.
 const DEATH_PER_MILLE: u64 = 400;
 
+/// Probability, per mille, that a user interrupts an acquire that has no TTL, and the range of the
+/// time after which that happens.
+const INTERRUPTION_PER_MILLE: u64 = 30;
+const INTERRUPTION_MS: (u64, u64) = (1, 20);
+
+/// Probability, per mille, that a poller checks that its release has had an effect.
+const READ_BACK_PER_MILLE: u64 = 300;
+
 pub(super) struct Poller {
     recipe: Recipe,
     /// The start of the ids of its holders.
     name: String,
     holders: u64,
+    /// Whether a copy of the latest acquire has had an unknown outcome, and can still take effect.
+    has_late_acquire: bool,
     connection: Connection,
     env: UserEnv,
     random: Random,
@@ -41,7 +51,8 @@ pub(super) struct Poller {
 impl Poller {
     pub(super) fn new(recipe: Recipe, number: u64, connection: Connection, random: Random) -> Self {
         let name = format!("poller-{number}-");
-        Self { recipe, name, holders: 0, env: connection.env.clone(), connection, random }
+        let env = connection.env.clone();
+        Self { recipe, name, holders: 0, has_late_acquire: false, connection, env, random }
     }
 
     pub(super) async fn run(mut self) {
@@ -56,25 +67,50 @@ impl Poller {
         self.holders += 1;
         let id = format!("{}{}.", self.name, self.holders);
         let sent_at = self.env.now.ms();
-        let response = match self.connection.send(&self.recipe.acquire(&id)).await {
-            Ok(response) if !response.is_unknown() => response,
-            Err(SendError::NotSent) => return,
-            Ok(_) | Err(SendError::Unknown) => {
-                if self.recipe.ttl_ms().is_none() {
-                    // The listing does not show the value of a Redis key.
-                    let holder = if self.recipe == Recipe::Huey { "" } else { &id };
-                    self.env.oracle().allow_leftover(self.recipe.lock(), holder);
-                }
-                return;
-            }
+        let Some(response) = self.acquire(&id).await else { return };
+        let Some(handle) = self.recipe.handle_in(&response, &id) else {
+            return self.release_orphan(&response).await;
         };
 
-        let Some(handle) = self.recipe.handle_in(&response, &id) else {
-            return self.release_orphan(response).await;
-        };
         self.env.coverage.reach(self.recipe.grant_situation());
+        if self.has_late_acquire {
+            self.env.coverage.reach("a grant to a resent acquire");
+        }
         self.work(&id, &handle, sent_at).await;
-        self.release(&handle).await;
+        let is_released = self.release(&handle).await;
+        if is_released && !self.has_late_acquire && self.random.per_mille(READ_BACK_PER_MILLE) {
+            self.check_release(&id, &handle).await;
+        }
+    }
+
+    /// Sends an acquire as often as the library would, and returns its definite response.
+    async fn acquire(&mut self, id: &str) -> Option<Response> {
+        let request = self.recipe.acquire(id);
+        self.has_late_acquire = false;
+        for attempt in 0..self.recipe.acquire_attempts() {
+            if attempt > 0 {
+                Connection::back_off().await;
+            }
+            let is_unknown = match self.send_interruptibly(&request).await {
+                Ok(response) if response.is_decided() => return Some(response),
+                Ok(response) => response.is_unknown(),
+                Err(error) => error == SendError::Unknown,
+            };
+            self.has_late_acquire |= is_unknown;
+            if is_unknown && self.recipe.ttl_ms().is_none() {
+                self.env.oracle().allow_leftover(self.recipe.lock(), id);
+            }
+        }
+        None
+    }
+
+    async fn send_interruptibly(&mut self, request: &Request) -> Result<Response, SendError> {
+        let sending = self.connection.send(request);
+        if self.recipe.ttl_ms().is_some() || !self.random.per_mille(INTERRUPTION_PER_MILLE) {
+            return sending.await;
+        }
+        let delay = Duration::from_millis(self.random.within(INTERRUPTION_MS.0, INTERRUPTION_MS.1));
+        timeout(delay, sending).await.unwrap_or(Err(SendError::Unknown))
     }
 
     async fn work(&mut self, id: &str, handle: &str, sent_at: u64) {
@@ -101,6 +137,11 @@ impl Poller {
             match timeout(self.time_left(renewed_at), self.connection.send(&renewal)).await {
                 Ok(Ok(response)) if self.recipe.is_renewed(&response) => {
                     renewed_at = renewal_sent_at;
+                }
+                Ok(Ok(response)) if self.recipe.is_lost(&response) => {
+                    let why =
+                        format!("early loss: {id} lost {} within its TTL", self.recipe.lock());
+                    return self.env.oracle().report(why);
                 }
                 _ => return,
             }
@@ -129,9 +170,15 @@ impl Poller {
         }
     }
 
-    async fn release(&mut self, handle: &str) {
+    /// Releases the lock, and returns whether a node has confirmed that the holder no longer has it.
+    async fn release(&mut self, handle: &str) -> bool {
         let by_name = self.recipe.release_by_name();
         match (self.recipe.release_by_handle(handle), by_name) {
+            // lockgate sends its release only once, and reports a failure with the status 200.
+            (Some(by_handle), _) if self.recipe == Recipe::Lockgate => {
+                let Ok(response) = self.connection.send(&by_handle).await else { return false };
+                return response.json("/err") == "" || self.recipe.is_lost(&response);
+            }
             (Some(_), Some(by_name)) if self.random.per_mille(DEATH_PER_MILLE) => {
                 self.release_by_name(&by_name).await;
             }
@@ -139,6 +186,18 @@ impl Poller {
                 self.connection.send_until(&by_handle, Response::is_decided).await;
             }
             (None, by_name) => self.release_by_name(&by_name.expect("a release by name")).await,
+        }
+        true
+    }
+
+    /// Checks that a holder whose release is confirmed no longer has the lock.
+    async fn check_release(&mut self, id: &str, handle: &str) {
+        let inspect = self.recipe.inspect(handle);
+        let response = self.connection.send_until(&inspect, Response::is_success).await;
+        self.env.coverage.reach("a release read back");
+        if self.recipe.shows_holder(&response, id) {
+            let why = format!("leftover: {id} holds {} after its release", self.recipe.lock());
+            self.env.oracle().report(why);
         }
     }
 
@@ -161,22 +220,26 @@ impl Poller {
 
     /// Frees a lock without a TTL that an earlier acquire of this client has got without its
     /// knowledge, as an operator would.
-    async fn release_orphan(&mut self, mut rejection: Response) {
+    async fn release_orphan(&mut self, rejection: &Response) {
         if !self.env.oracle().allows_leftover(&self.recipe.lock()) {
             return;
         }
-        if let Some(inspect) = self.recipe.inspect() {
-            let Ok(holder) = self.connection.send(&inspect).await else { return };
-            rejection = holder;
-        }
-        if !rejection.body.contains(&self.name) {
+        // Only huey's rejection does not show the holder.
+        let is_own = if self.recipe == Recipe::Huey {
+            let holder = self.connection.send(&self.recipe.inspect("")).await;
+            holder.is_ok_and(|holder| self.recipe.shows_holder(&holder, &self.name))
+        } else {
+            rejection.body.contains(&self.name)
+        };
+        if !is_own {
             return;
         }
 
         self.env.coverage.reach("a lock left behind by an unknown outcome");
-        match self.recipe.release_by_name() {
-            Some(request) => self.release_by_name(&request).await,
-            None => self.release(&rejection.text("/existingLock/id")).await,
+        if let Some(request) = self.recipe.release_by_name() {
+            self.release_by_name(&request).await;
+        } else {
+            self.release(&rejection.text("/existingLock/id")).await;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The requests with which the supported libraries acquire and release a lock. Each recipe has a
 //! lock of its own.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::wire::{Request, Response};
 
@@ -9,8 +9,10 @@ use super::wire::{Request, Response};
 const REDIS_TTL_MS: u64 = 8_000;
 const LOCKGATE_TTL_MS: u64 = 10_000;
 
-const COMPARE_AND_DELETE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
-const COMPARE_AND_EXPIRE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[1], ARGV[2]) else return 0 end"#;
+const LOCKGATE_LOSSES: [&str; 2] = ["no existing lock lease found", "lock already leased"];
+
+pub(super) const COMPARE_AND_DELETE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
+pub(super) const COMPARE_AND_EXPIRE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[1], ARGV[2]) else return 0 end"#;
 const EXPIRE_OWN_HASH: &str = "if redis.call('hexists', KEYS[1], ARGV[1]) == 0 then return 0 end \
     return redis.call('pexpire', KEYS[1], ARGV[2])";
 const CREATE_HASH: &str = "if redis.call('exists', KEYS[1]) == 1 then return 0 end \
@@ -97,6 +99,16 @@ impl Recipe {
         }
     }
 
+    /// Returns how often the library sends one acquire until it has a definite response. redis-py
+    /// has the settings of the manual.
+    pub(super) fn acquire_attempts(self) -> u32 {
+        match self {
+            Self::RedisPy => 11,
+            Self::Terraform => 3,
+            _ => 1,
+        }
+    }
+
     /// Returns the handle with which `id` releases the lock, if the response grants it.
     pub(super) fn handle_in(self, response: &Response, id: &str) -> Option<String> {
         let handle = match self {
@@ -133,6 +145,15 @@ impl Recipe {
         if self == Self::Lockgate { response.json("/err") == "" } else { response.body == "1" }
     }
 
+    /// Whether the response to a renewal or a release says that the holder has no lock.
+    pub(super) fn is_lost(self, response: &Response) -> bool {
+        if self == Self::Lockgate {
+            LOCKGATE_LOSSES.contains(&response.text("/err").as_str())
+        } else {
+            response.is_success() && response.body == "0"
+        }
+    }
+
     /// Returns the situation that shows that the recipe works.
     pub(super) fn grant_situation(self) -> &'static str {
         match self {
@@ -149,9 +170,33 @@ impl Recipe {
         }
     }
 
-    /// Returns the request that shows the holder, if the rejection of an acquire does not.
-    pub(super) fn inspect(self) -> Option<Request> {
-        (self == Self::Huey).then(|| Request::redis(&["HGET", &self.lock(), "task"]))
+    /// Returns a request that shows whether the holder with this handle has the lock.
+    pub(super) fn inspect(self, handle: &str) -> Request {
+        let lock = self.lock();
+        match self {
+            Self::RedisPy | Self::CacheAdd | Self::Pipeline => Request::redis(&["GET", &lock]),
+            Self::Redisson => Request::redis(&["HKEYS", &lock]),
+            Self::Symfony => Request::redis(&["ZRANGE", &lock, "0", "-1"]),
+            Self::Huey => Request::redis(&["HGET", &lock, "task"]),
+            // No read shows the handle.
+            Self::Lockgate => self.renew(handle).expect("lockgate has a renewal"),
+            Self::Terraform | Self::Tracker | Self::Curl => Request::http("GET /v1/locks", ""),
+        }
+    }
+
+    /// Whether the response to [`Self::inspect`] shows a holder whose id starts with `id`.
+    pub(super) fn shows_holder(self, response: &Response, id: &str) -> bool {
+        match self {
+            Self::Lockgate => self.is_renewed(response),
+            Self::Terraform | Self::Tracker | Self::Curl => {
+                let locks = response.json("/locks");
+                let mut locks = locks.as_array().into_iter().flatten();
+                locks.any(|lock| {
+                    work_lock_name(lock) == Some(&self.lock()) && lock.to_string().contains(id)
+                })
+            }
+            _ => response.body.starts_with(id),
+        }
     }
 
     /// Returns the release that names its grant, if the recipe has one.
@@ -191,4 +236,12 @@ impl Recipe {
             }
         })
     }
+}
+
+/// Returns the name of a listed lock without the prefix of its protocol, if users work under it.
+pub(super) fn work_lock_name(listed: &Value) -> Option<&str> {
+    let path = listed["lock"].as_str().expect("`lock` is a string");
+    let name = path.rsplit('/').next().unwrap_or(path);
+    // Stored data is listed as a held lock too.
+    (name.starts_with("work-") && !path.starts_with("terraform-state/")).then_some(name)
 }

@@ -30,16 +30,16 @@ impl Response {
 
     /// Whether the request may have been applied, or may still be, although it has not succeeded.
     pub(super) fn is_unknown(&self) -> bool {
-        let is_not_applied = self.body.starts_with("LOADING") || self.body.contains("not_done");
-        self.status >= 500 && !is_not_applied && !self.is_decided()
+        self.status == 504 || self.json("/outcome") == "unknown"
     }
 
     /// Whether a retry would not change the result.
     pub(super) fn is_decided(&self) -> bool {
-        // Tracker reports an unknown lock with 500. A node that has just started may not know an
-        // access token yet.
-        let is_unknown_lock = self.body.contains("no event found");
-        is_unknown_lock || (self.status < 500 && !matches!(self.status, 401 | 429))
+        // Tracker reports a held lock and an unknown one with 500. A node that has just started may
+        // not know an access token yet.
+        let is_rejected_by_tracker =
+            self.body.contains("existingLock") || self.body.contains("no event found");
+        is_rejected_by_tracker || (self.status < 500 && !matches!(self.status, 401 | 429))
     }
 
     /// Returns the JSON value at a pointer such as `/lockHandle/uuid`, or null.
@@ -72,6 +72,15 @@ impl Request {
         match self {
             Self::Http { .. } => API_PORT,
             Self::Redis(_) => REDIS_PORT,
+        }
+    }
+
+    /// Whether it looks like a read. Tracker's release does too.
+    pub(super) fn is_read(&self) -> bool {
+        const READS: [&str; 7] = ["GET", "HGET", "HKEYS", "LRANGE", "PING", "WATCH", "ZRANGE"];
+        match self {
+            Self::Http { target, .. } => target.starts_with("GET "),
+            Self::Redis(commands) => commands.iter().all(|command| READS.contains(&&*command[0])),
         }
     }
 
@@ -149,8 +158,9 @@ async fn read_redis(socket: &mut BufReader<Socket>, mut replies: usize) -> io::R
     let status = match error.split(' ').next() {
         Some("NOAUTH" | "WRONGPASS") => 401,
         Some("NOPERM") => 403,
+        Some("LOADING") => 503,
         _ if error.contains("quota") => 429,
-        _ => 503,
+        _ => 504,
     };
     Ok(Response { status, body: error })
 }

@@ -131,11 +131,16 @@ pub(super) async fn write_version(
 ) -> bool {
     let (env, name) = (connection.env.clone(), register.name());
     let request = register.write(version, lock_id);
+    // A late write under a lock can undo only the writes under that lock, unless a late acquire
+    // brings the lock back.
+    let is_fenced =
+        !lock_id.is_empty() && !env.oracle().allows_leftover_of(&Recipe::Terraform.lock(), lock_id);
+    let target = if is_fenced { lock_id } else { &name };
     loop {
         let sent_at = env.now.ms();
         let mut copy = None;
         let record =
-            |delivery| copy = Some(env.oracle().record_copy(&name, Some(version), delivery));
+            |delivery| copy = Some(env.oracle().record_copy(target, Some(version), delivery));
         if let Ok(response) = connection.send_by_name(&request, record).await {
             let copy = copy.expect("the request was sent");
             if response.is_unknown() {
@@ -144,7 +149,7 @@ pub(super) async fn write_version(
                 env.oracle().record_answer(copy);
             }
             if response.is_success() {
-                env.oracle().record_write(&name, version, sent_at);
+                env.oracle().record_write(&name, lock_id, version, sent_at);
             }
             if response.is_decided() {
                 return response.is_success();

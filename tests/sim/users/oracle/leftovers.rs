@@ -1,11 +1,13 @@
 //! P4 and P8, as users see them: after all clients have gone, every queue empties and every lock
-//! for their work becomes free.
+//! for their work becomes free. A TTL would hide a release without effect from this check, so the
+//! pollers also read their releases back.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::UserOracle;
+use crate::users::recipes::{Recipe, work_lock_name};
 
 #[derive(Default)]
 pub(super) struct Leftovers {
@@ -22,7 +24,7 @@ impl Leftovers {
 }
 
 impl UserOracle {
-    /// Allows the lock to stay held, if its entry in the listing contains `holder`.
+    /// Allows the lock to stay held, by this holder.
     pub(crate) fn allow_leftover(&mut self, lock: String, holder: &str) {
         self.leftovers.allowed.entry(lock).or_default().push(holder.to_owned());
     }
@@ -31,21 +33,34 @@ impl UserOracle {
         self.leftovers.allowed.contains_key(lock)
     }
 
-    /// Returns whether a listing of all locks has no leftover.
-    pub(crate) fn is_clean(&mut self, locks: &Value) -> bool {
+    /// Whether an acquire of this holder can still take effect.
+    pub(crate) fn allows_leftover_of(&self, lock: &str, holder: &str) -> bool {
+        self.leftovers
+            .allowed
+            .get(lock)
+            .is_some_and(|holders| holders.iter().any(|id| id == holder))
+    }
+
+    /// Returns whether a listing of all locks has no leftover. The holder of huey's lock is a Redis
+    /// value, which the listing does not show.
+    pub(crate) fn is_clean(&mut self, locks: &Value, huey_holder: &str) -> bool {
         let locks = locks.as_array().expect("the listing is an array").iter();
-        self.leftovers.listed =
-            locks.filter(|lock| self.is_leftover(lock)).map(Value::to_string).collect();
+        let leftovers = locks.filter(|lock| self.is_leftover(lock, huey_holder));
+        self.leftovers.listed = leftovers.map(Value::to_string).collect();
         self.leftovers.listed.is_empty()
     }
 
-    fn is_leftover(&self, lock: &Value) -> bool {
-        let path = lock["lock"].as_str().expect("`lock` is a string");
-        let name = path.rsplit('/').next().unwrap_or(path);
-        // Stored data is listed as a held lock too.
-        let is_for_work = name.starts_with("work-") && !path.starts_with("terraform-state/");
+    fn is_leftover(&self, lock: &Value, huey_holder: &str) -> bool {
+        if lock["queue_length"] != 0 {
+            return true;
+        }
+        let Some(name) = work_lock_name(lock).filter(|_| lock["held"] == true) else {
+            return false;
+        };
+
+        let shown =
+            if name == Recipe::Huey.lock() { huey_holder.to_owned() } else { lock.to_string() };
         let mut allowed_holders = self.leftovers.allowed.get(name).into_iter().flatten();
-        let is_allowed = allowed_holders.any(|holder| lock.to_string().contains(holder));
-        lock["queue_length"] != 0 || (lock["held"] == true && is_for_work && !is_allowed)
+        !allowed_holders.any(|holder| shown.contains(holder))
     }
 }
