@@ -11,7 +11,7 @@ use crate::leader::LeaderService;
 use crate::leader::latches::{LatchGuard, PARK_TIMEOUT, SLOW_PARK_TIMEOUT};
 use crate::rpc::command_info::checked_level;
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{ResponseBody, RpcResponse};
+use crate::rpc::messages::{NOT_PARKED, ResponseBody, RpcResponse};
 
 impl LeaderService {
     /// Acquires the latches, which are in-memory FIFO mutexes per lock, and proposes the
@@ -32,12 +32,13 @@ impl LeaderService {
         // A transaction that the cluster does not support must fail now, and not after a conflict.
         self.check_level(checked_level(command))?;
 
+        let arrived_at = self.latches.next_moment();
         // A retry keeps its parked latches even if it now has further keys, such as those of a
         // lock's new readers. If it queued again, more readers could arrive meanwhile, and it would
         // conflict every time.
         let names: BTreeSet<&LockName> = txn.ops.iter().map(|op| &op.name).collect();
         let parked = latch_id.and_then(|id| self.latches.resume(id));
-        let has_timed_out = latch_id.is_some() && parked.is_none();
+        let has_timed_out = latch_id.is_some_and(|id| id != NOT_PARKED) && parked.is_none();
         let mut guard = match parked {
             Some(guard) => guard,
             None => self.latches.acquire(names.clone()).await,
@@ -46,7 +47,9 @@ impl LeaderService {
         // Without a log entry, only a quorum can confirm that the local state is the latest.
         let is_read_only = is_read_only(txn);
         if is_read_only {
+            let started_at = self.latches.next_moment();
             self.replicator.read_barrier().await?;
+            self.latches.record_barrier(&guard, started_at);
         }
 
         if self.replicator.with_machine(|machine| machine.meets(txn)) {
@@ -75,9 +78,16 @@ impl LeaderService {
         }
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(txn, now));
-        // A gateway that was too slow last time gets longer, or it would lose every conflict.
-        let timeout = if has_timed_out { SLOW_PARK_TIMEOUT } else { PARK_TIMEOUT };
-        let id = self.latches.park(guard, timeout);
+        let id = if latch_id.is_none() && self.latches.has_barrier_since(&guard, arrived_at) {
+            // A transaction before this one had nothing to write. A retry is always parked, so that
+            // a writer cannot starve.
+            NOT_PARKED
+        } else if has_timed_out {
+            // A gateway that was too slow last time gets longer, or it would lose every conflict.
+            self.latches.park(guard, SLOW_PARK_TIMEOUT)
+        } else {
+            self.latches.park(guard, PARK_TIMEOUT)
+        };
         Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })
     }
 

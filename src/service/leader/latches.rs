@@ -10,6 +10,11 @@
 //!  gateway computes again                   -> leader: `resume` the latches, propose
 //! ```
 //!
+//! A retry may find that it has nothing to write, like the loser of a race for a lock. The
+//! transactions behind it have probably lost too, and would each take round trips to find that out.
+//! The quorum that confirms its result also confirms what they read, so they get the current state
+//! at once, and nothing is parked for them. Those that still have to write queue again.
+//!
 //! A plain transaction, which is never computed again, waits for its turn too. It shares the latch
 //! with its neighbours in the queue, because a crowd would otherwise need one log entry each.
 //!
@@ -43,10 +48,30 @@ pub(super) struct LatchManager(Arc<Mutex<LatchTable>>);
 /// transaction.
 #[derive(Debug, Default)]
 struct LatchTable {
-    /// A FIFO semaphore for each lock whose latch is held or awaited.
-    queues: BTreeMap<LockName, Arc<Semaphore>>,
+    /// A queue for each lock whose latch is held or awaited.
+    queues: BTreeMap<LockName, LatchQueue>,
     parked: BTreeMap<u64, LatchGuard>,
     last_id: u64,
+    last_moment: Moment,
+}
+
+/// The position of an event in the order of all events that the table has been told of.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Moment(u64);
+
+#[derive(Debug)]
+struct LatchQueue {
+    /// It is fair, so the transactions get the latch in FIFO order.
+    semaphore: Arc<Semaphore>,
+    /// The start of the latest read barrier that has succeeded under this latch.
+    confirmed_from: Moment,
+}
+
+impl Default for LatchQueue {
+    fn default() -> Self {
+        let semaphore = Arc::new(Semaphore::new(ALL_PERMITS as usize));
+        Self { semaphore, confirmed_from: Moment::default() }
+    }
 }
 
 /// Holds the latches on a set of locks, in name order, until it is dropped.
@@ -74,14 +99,12 @@ impl LatchManager {
 
     /// Latches are always acquired in name order, which prevents deadlocks.
     async fn acquire_permits(&self, names: BTreeSet<&LockName>, permits: u32) -> LatchGuard {
-        let new_queue = || Arc::new(Semaphore::new(ALL_PERMITS as usize));
         let mut held = Vec::with_capacity(names.len());
         for name in names {
             // Created before the await, so that its `Drop` cleans up the queue if the request is
             // cancelled.
             let mut latch = Latch { name: name.clone(), guard: None, latches: self.clone() };
-            let queue =
-                Arc::clone(self.table().queues.entry(name.clone()).or_insert_with(new_queue));
+            let queue = Arc::clone(&self.table().queues.entry(name.clone()).or_default().semaphore);
             // This fails only for a semaphore that was closed, which none ever is.
             latch.guard = queue.acquire_many_owned(permits).await.ok();
             held.push(latch);
@@ -108,6 +131,31 @@ impl LatchManager {
 
         // Boxed, so that it does not enlarge the future of every command.
         Some(Box::pin(self.acquire_permits(contended, 1)).await)
+    }
+
+    /// Returns a moment that is later than all that were returned before.
+    pub(super) fn next_moment(&self) -> Moment {
+        let mut table = self.table();
+        table.last_moment.0 += 1;
+        table.last_moment
+    }
+
+    /// Records that a read barrier has succeeded under these latches.
+    pub(super) fn record_barrier(&self, guard: &LatchGuard, started_at: Moment) {
+        let mut table = self.table();
+        for latch in &guard.0 {
+            if let Some(queue) = table.queues.get_mut(&latch.name) {
+                queue.confirmed_from = started_at;
+            }
+        }
+    }
+
+    /// Whether a read barrier has started after `arrived_at`, and has succeeded under one of these
+    /// latches. The local state is then a linearizable result for a request that arrived then.
+    pub(super) fn has_barrier_since(&self, guard: &LatchGuard, arrived_at: Moment) -> bool {
+        let table = self.table();
+        let mut queues = guard.0.iter().filter_map(|latch| table.queues.get(&latch.name));
+        queues.any(|queue| queue.confirmed_from > arrived_at)
     }
 
     /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
@@ -149,7 +197,8 @@ impl Drop for Latch {
 
         let mut table = self.latches.table();
         // Each waiter holds a reference, so a count of 1 means that the queue is unused.
-        if table.queues.get(&self.name).is_some_and(|queue| Arc::strong_count(queue) == 1) {
+        let is_unused = |queue: &LatchQueue| Arc::strong_count(&queue.semaphore) == 1;
+        if table.queues.get(&self.name).is_some_and(is_unused) {
             table.queues.remove(&self.name);
         }
     }

@@ -24,6 +24,10 @@ use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
 
+/// The id in a [`ResponseBody::Conflict`] whose views are linearizable, and for which the leader
+/// keeps no latches. Earlier releases never send it, and treat it like latches that have timed out.
+pub const NOT_PARKED: u64 = 0;
+
 /// Default time limit of a request, excluding any wait in a lock's queue. Long enough to cover a
 /// leader election.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
@@ -119,6 +123,7 @@ pub enum ResponseBody {
     /// keeps the latches under `id` for a short time, so that the caller can recompute its
     /// transaction from `views` without losing to other writers again.
     Conflict {
+        /// The id for the retry, which may be [`NOT_PARKED`].
         id: u64,
         /// One view per lock, as of the response's lease time.
         views: Vec<KeyView>,

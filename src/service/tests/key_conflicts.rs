@@ -152,3 +152,54 @@ async fn large_renewal_never_reports_key_that_expired_during_its_run() {
         assert_eq!(reports_both, is_held, "with a TTL of {ttl_ms} ms");
     }
 }
+
+/// Takes one unit from the key `units`, as the script of a semaphore does. Returns whether there was
+/// one.
+async fn take_unit(service: &Service, run_time: Duration) -> bool {
+    let run = |keys: Arc<KeySnapshot>| async move {
+        sleep(run_time).await;
+        let KeyView::Held { payload, .. } = &keys.views[&key("units")] else {
+            return Ok(TxnDecision::Done(false, WriteSet::default()));
+        };
+        let mutation = match &payload.as_bytes()[1..] {
+            [] => Mutation::Release,
+            rest => {
+                let payload = Payload::new(rest).expect("the payload is valid");
+                Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep }
+            }
+        };
+        let by_name = [(key("units"), mutation)].into();
+        Ok(TxnDecision::Done(true, WriteSet { by_name, ..WriteSet::default() }))
+    };
+    let committed = service.compute(&RequestContext::default(), [key("units")].into(), run).await;
+    committed.expect("the request is answered").expect("the entry commits").value
+}
+
+#[tokio::test(start_paused = true)]
+async fn losers_of_a_race_do_not_wait_for_each_other() {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    for units in [1_u32, 5] {
+        let (node, service) = leader();
+        node.delay_commits(ROUND_TRIP);
+        let owner = Owner::new("racer").expect("the owner is valid");
+        let payload = Payload::new(&vec![b'u'; units as usize]).expect("the payload is valid");
+        let put = service.put_payload(owner, payload);
+        let create = |_| {
+            let by_name = [(key("units"), put.clone())].into();
+            std::future::ready(Ok(TxnDecision::Done(
+                (),
+                WriteSet { by_name, ..WriteSet::default() },
+            )))
+        };
+        let created =
+            service.compute(&RequestContext::default(), [key("units")].into(), create).await;
+        created.expect("the request is answered").expect("the entry commits");
+
+        let started = Instant::now();
+        let racers = (0..100).map(|_| take_unit(&service, ROUND_TRIP));
+        let winners = futures_util::future::join_all(racers).await.into_iter().filter(|won| *won);
+
+        assert_eq!(winners.count(), units as usize);
+        assert!(started.elapsed() <= (2 * units + 3) * ROUND_TRIP, "{:?}", started.elapsed());
+    }
+}

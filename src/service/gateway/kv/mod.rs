@@ -42,7 +42,7 @@ use crate::request::RequestContext;
 use crate::rpc::batch;
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{RpcRequest, RpcResponse};
+use crate::rpc::messages::{NOT_PARKED, RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, LatchedTxnResult};
 
 /// Maximum number of conflicts in one `compute`. With latches, a few attempts are enough; the
@@ -131,7 +131,7 @@ pub struct Committed<T> {
 #[derive(Default)]
 struct Progress {
     conflicts: usize,
-    /// The latches that the leader holds for the next transaction.
+    /// The id from the last conflict, which the next transaction presents.
     latch_id: Option<u64>,
     /// The TTLs that are already committed, with the fencing token of each key.
     renewed: BTreeMap<LockName, (Option<Token>, Mutation)>,
@@ -281,7 +281,7 @@ impl Service {
                     }
 
                     // Even without writes, a transaction is needed to release parked latches.
-                    if !writes.is_empty() || progress.latch_id.is_some() {
+                    if !writes.is_empty() || progress.has_parked_latches() {
                         Some((value, self.commit(context, &keys, writes, &mut progress).await))
                     } else if is_current {
                         return Ok(Ok(Committed { value, first_token: None }));
@@ -330,12 +330,14 @@ impl Service {
         let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
 
         let latched = match response.body {
-            // The leader returns the current state, and keeps the keys latched for the retry.
+            // The leader returns the current state, and usually keeps the keys latched for the retry.
             LatchedTxnResult::Conflict { id, views } => {
                 progress.latch_id = Some(id);
                 // The views follow the order of the operations, which start with the keys read.
                 let views = keys.views.keys().cloned().zip(views).collect();
-                Some(KeySnapshot { views, now: response.now, age: ReadFreshness::Leader })
+                let age =
+                    if id == NOT_PARKED { ReadFreshness::Current } else { ReadFreshness::Leader };
+                Some(KeySnapshot { views, now: response.now, age })
             }
             LatchedTxnResult::Applied(outcome) => match as_transacted(outcome) {
                 // A precondition has failed in a plain proposal, the fallback for a leader without
@@ -411,7 +413,7 @@ impl Service {
         if needs_rerun {
             return Ok(Commit::Conflict(None));
         }
-        if progress.latch_id.is_some() {
+        if progress.has_parked_latches() {
             // A conflict has left nothing to commit. An empty transaction releases its latches. If
             // that fails, they time out.
             let release = Command::from(Txn::default());
@@ -460,6 +462,10 @@ impl Service {
 }
 
 impl Progress {
+    fn has_parked_latches(&self) -> bool {
+        self.latch_id.is_some_and(|id| id != NOT_PARKED)
+    }
+
     /// Corrects an error that says "not applied" if a part of a renewal was applied.
     fn failed(&self, error: ServiceError) -> ServiceError {
         if self.renewed.is_empty() {
