@@ -15,6 +15,7 @@ use oarlock_core::limits::STEPS_PER_TRANSACT_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::kv::{KeySnapshot, OneOrMany, ReadFreshness, TxnDecision};
+use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::cluster_wide;
@@ -520,6 +521,11 @@ impl Session {
     /// Runs a command on an overlay of its keys, and commits its changes. The command runs again
     /// after a conflict. It uses no work pool, so its cost must be bounded by the size of a value.
     pub(crate) async fn compute(&self, plan: &Plan) -> Reply {
+        self.compute_as(&self.request, plan).await
+    }
+
+    /// Like [`Self::compute`], in another context than that of the connection.
+    pub(super) async fn compute_as(&self, request: &RequestContext, plan: &Plan) -> Reply {
         let run = |keys: Arc<KeySnapshot>| {
             let mut overlay = KeyOverlay::new(&keys);
             ready(Ok(match plan.run(&mut overlay) {
@@ -527,7 +533,7 @@ impl Session {
                 Err(KeyNotLoaded(name)) => TxnDecision::Reads(name.into_iter().collect()),
             }))
         };
-        match self.shared.service.compute(&self.request, plan.names(), run).await {
+        match self.shared.service.compute(request, plan.names(), run).await {
             Ok(Ok(committed)) => committed.value,
             Ok(Err(rejection)) => error::rejected(&rejection),
             Err(error) => error.into(),

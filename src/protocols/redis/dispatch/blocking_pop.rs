@@ -35,6 +35,11 @@ impl Session {
             let reply = self.compute(plan).await;
             let are_lists_empty = matches!(reply, Reply::NilArray | Reply::Nil);
             if !are_lists_empty {
+                // A close ends a wait, so it is no half-close, and nobody would read the reply.
+                let has_waited = stream_permit.is_some();
+                if has_waited && self.client.is_eof() {
+                    return self.put_back(plan, reply).await;
+                }
                 return reply;
             }
 
@@ -72,6 +77,16 @@ impl Session {
                 () = self.wait_for_item(&queued, from_revision) => {}
             }
         }
+    }
+
+    /// Returns the item in `reply` to its list, for the next waiter.
+    ///
+    /// The pop takes a commit, in which a client can time out. The item may be the only signal
+    /// that wakes the waiters of a lock.
+    async fn put_back(&self, pop: &Plan, reply: Reply) -> Reply {
+        let Some(push) = pop.inverse_of_pop(&reply) else { return reply };
+        let pushed = self.compute_as(&self.request.detached(), &push).await;
+        if pushed.is_error() { pushed } else { Reply::NilArray }
     }
 
     /// Waits until a list was created at `from_revision` or later, and the command is the first in

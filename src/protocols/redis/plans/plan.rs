@@ -19,6 +19,8 @@ use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay};
 use crate::redis::keys::read_reply::ReadOp;
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;
+use crate::redis::structures::edit::StructureOp;
+use crate::redis::structures::lists;
 
 /// A parsed and validated Redis command, classified by how it is executed.
 #[derive(Debug, Clone)]
@@ -84,6 +86,21 @@ impl Plan {
             Self::Compute(names, Operation::Move(..)) => names.iter().take(1).cloned().collect(),
             _ => self.names(),
         }
+    }
+
+    /// Returns the push that undoes a BLPOP or BRPOP with this reply. Returns `None` for any other
+    /// command, and for a reply without an item.
+    pub(crate) fn inverse_of_pop(&self, reply: &Reply) -> Option<Self> {
+        let Self::Compute(names, Operation::Pop(side, keys, template, _)) = self else {
+            return None;
+        };
+        let Reply::Array(key_and_item) = reply else { return None };
+        let [Reply::Bulk(popped_key), Reply::Bulk(item)] = &key_and_item[..] else { return None };
+
+        let (name, _) = names.iter().zip(keys).find(|(_, key)| *key == popped_key)?;
+        let push = StructureOp::ListEnd(lists::push, *side);
+        let operation = Operation::Edit(push, vec![item.clone()], Some(template.clone()));
+        Some(Self::Compute(vec![name.clone()], operation))
     }
 
     /// Runs the command against an overlay.

@@ -113,6 +113,29 @@ async fn blocked_client_is_served_whatever_the_clients_before_it_wait_for() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_that_closes_during_its_pop_takes_no_item() {
+    for (command, items, rest) in [
+        ("blpop other a 0", "x", "*1\r\n$1\r\nx\r\n"),
+        ("blpop a 0", "x y", "*2\r\n$1\r\nx\r\n$1\r\ny\r\n"),
+        ("brpop a 0", "x y", "*2\r\n$1\r\nx\r\n$1\r\ny\r\n"),
+    ] {
+        let node = node();
+        node.solo.delay_commits(Duration::from_millis(20));
+        let departing = blocked_client(&node, command).await;
+        sleep(Duration::from_secs(1)).await;
+
+        let mut holder = node.connect();
+        let length = format!(":{}\r\n", items.split(' ').count());
+        holder.assert_replies(&format!("rpush a {items}\r\n"), &length).await;
+        sleep(Duration::from_millis(10)).await;
+        drop(departing);
+
+        sleep(Duration::from_secs(1)).await;
+        holder.assert_replies("lrange a 0 -1\r\n", rest).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn killed_client_takes_no_item() {
     let node = node();
     let mut killed = blocked_client(&node, "blpop a 0\r\nset after 1").await;
