@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use oarlock_core::command::{Command, Operation};
 use oarlock_service::replicator::ForwardError;
 use oarlock_service::rpc::batch::{
-    BATCH_COMMANDS_MAX, needs_own_rpc, single_response, split_response,
+    BATCH_COMMANDS_MAX, large_acquire_size, needs_own_rpc, single_response, split_response,
 };
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
@@ -54,6 +54,7 @@ pub(super) struct ForwardBatch(Mutex<Vec<ForwardItem>>);
 /// Returns whether a command may be batched: it is frequent, and never waits at the leader.
 pub(super) fn is_batchable(command: &Command) -> bool {
     match &command.operation {
+        Operation::Acquire(_) if large_acquire_size(command).is_some() => false,
         // The leader could not tell whether one command of a batch is late.
         Operation::Acquire(_) => {
             let info = CommandInfo::of(command);

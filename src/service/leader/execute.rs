@@ -15,7 +15,7 @@ use crate::leader::admission::Admission;
 use crate::leader::quota::{Grouping, Receipt};
 use crate::leader::waiters::{Waiter, Wake};
 use crate::replicator::{Leadership, ProposeError};
-use crate::rpc::batch::is_expired;
+use crate::rpc::batch::{is_expired, large_acquire_size};
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
@@ -26,7 +26,7 @@ use crate::telemetry::traces::{SpanAttribute, TraceStep};
 /// Also the interval at which this is rechecked.
 const OWN_TIMEOUT_SLACK: Duration = Duration::from_millis(250);
 
-/// Maximum number of locks in the multi-lock acquires that are proposed and not yet applied.
+/// Maximum number of locks in the large acquires that are proposed and not yet applied.
 ///
 /// A request for 64 locks costs as much as 64 others, and the log is applied in order. Thousands of
 /// them would fill entries that take a second each, and all other clients would wait behind those.
@@ -241,14 +241,13 @@ impl LeaderService {
         let span = span_attributes::step(TraceStep::Propose, &self.leadership);
         let has_lock_name =
             span_attributes::of_command(command, |attribute| span.record(attribute));
-        let _permits = match &command.operation {
-            Operation::Acquire(acquire) if acquire.claims().len() > 1 => {
-                let locks = acquire.claims().len().min(LOCKS_PER_ACQUIRE_MAX);
+        let _permits = match large_acquire_size(command) {
+            Some(locks) => {
+                let locks = u32::try_from(locks.min(LOCKS_PER_ACQUIRE_MAX)).unwrap_or(1);
                 // Boxed, because few requests need it. The semaphore is never closed.
-                let permits = self.proposed_locks.acquire_many(u32::try_from(locks).unwrap_or(1));
-                Box::pin(permits).await.ok()
+                Box::pin(self.proposed_locks.acquire_many(locks)).await.ok()
             }
-            _ => None,
+            None => None,
         };
         let result = self.replicator.propose(command.clone()).await;
         span_attributes::of_proposal(&result, has_lock_name, |attribute| span.record(attribute));

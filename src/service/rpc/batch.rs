@@ -12,6 +12,7 @@
 //! Each sender has its own queue and its own way to send a single command. They share the rules
 //! here, so that a command gets the same result whichever of them has batched it.
 
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::feature_level::LEVEL_OF_CHECKED_BATCHES;
 use oarlock_core::outcome::{Grant, Outcome};
 use oarlock_core::time::LeaseTime;
@@ -24,6 +25,18 @@ use crate::rpc::typed::UNEXPECTED_RESPONSE;
 /// counts once for each. The outcome for a lock may list ten holders with their metadata, and all
 /// outcomes must fit into one frame of the peer protocol.
 pub const BATCH_COMMANDS_MAX: usize = 64;
+
+/// The most locks in an acquire that is not [large](large_acquire_size).
+const SMALL_ACQUIRE_LOCKS_MAX: usize = 8;
+
+/// Returns the number of locks of a large acquire, and `None` for any other command.
+///
+/// The leader lets other commands overtake a burst of large acquires. They are never batched,
+/// because the other commands of a batch would have to wait with them.
+pub fn large_acquire_size(command: &Command) -> Option<usize> {
+    let Operation::Acquire(acquire) = &command.operation else { return None };
+    Some(acquire.claims().len()).filter(|locks| *locks > SMALL_ACQUIRE_LOCKS_MAX)
+}
 
 /// The result of one command of a batch.
 pub type BatchedResult = Result<Outcome, ServiceError>;

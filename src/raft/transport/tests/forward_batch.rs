@@ -167,8 +167,14 @@ async fn acquire_with_option_is_batched_if_leader_checks_it_there() {
 
 #[tokio::test]
 async fn batch_of_acquires_is_limited_by_their_locks() {
-    let requests = (0..5).map(|_| acquire_list(20, false)).collect();
-    assert_eq!(batch_sizes(8, requests).await, [2, 3]);
+    let requests = (0..11).map(|_| acquire_list(8, false)).collect();
+    assert_eq!(batch_sizes(8, requests).await, [3, 8]);
+}
+
+#[tokio::test]
+async fn large_acquires_are_not_batched() {
+    let requests = (0..3).map(|_| acquire_list(9, false)).collect();
+    assert_eq!(batch_sizes(8, requests).await, [1, 1, 1]);
 }
 
 #[tokio::test]

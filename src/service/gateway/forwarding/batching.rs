@@ -24,7 +24,9 @@ use tokio::time::Instant;
 
 use crate::Service;
 use crate::request::RequestContext;
-use crate::rpc::batch::{BATCH_COMMANDS_MAX, is_checked_in_batch, single_response, split_response};
+use crate::rpc::batch::{
+    BATCH_COMMANDS_MAX, is_checked_in_batch, large_acquire_size, single_response, split_response,
+};
 use crate::rpc::command_info::{CommandInfo, RetryPolicy};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
@@ -134,6 +136,9 @@ impl Service {
         let CommandInfo { retry, queueing, .. } = CommandInfo::of(command);
         // If the batch fails, its commands are retried although it may have been applied.
         if retry != RetryPolicy::Idempotent {
+            return None;
+        }
+        if large_acquire_size(command).is_some() {
             return None;
         }
         // Each request of an expired JWT needs a decision of its own.
