@@ -79,8 +79,8 @@ impl LeaderService {
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(txn, now));
         let id = if latch_id.is_none() && self.latches.has_barrier_since(&guard, arrived_at) {
-            // A transaction before this one had nothing to write. A retry is always parked, so that
-            // a writer cannot starve.
+            // A transaction before this one had nothing to write. A retry with an id is always parked,
+            // so that a writer cannot starve.
             NOT_PARKED
         } else if has_timed_out {
             // A gateway that was too slow last time gets longer, or it would lose every conflict.

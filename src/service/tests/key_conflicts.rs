@@ -153,17 +153,19 @@ async fn large_renewal_never_reports_key_that_expired_during_its_run() {
     }
 }
 
-/// Takes one unit from the key `units`, as the script of a semaphore does. Returns whether there was
-/// one.
-async fn take_unit(service: &Service, run_time: Duration) -> bool {
+/// Takes units from the key `units`, as the script of a semaphore does. Returns whether there were
+/// enough.
+async fn take_units(service: &Service, count: usize, run_time: Duration) -> bool {
     let run = |keys: Arc<KeySnapshot>| async move {
         sleep(run_time).await;
-        let KeyView::Held { payload, .. } = &keys.views[&key("units")] else {
-            return Ok(TxnDecision::Done(false, WriteSet::default()));
+        let units = match &keys.views[&key("units")] {
+            KeyView::Held { payload, .. } => payload.as_bytes(),
+            KeyView::Free | KeyView::Other(_) => &[],
         };
-        let mutation = match &payload.as_bytes()[1..] {
-            [] => Mutation::Release,
-            rest => {
+        let mutation = match units.get(count..) {
+            None => return Ok(TxnDecision::Done(false, WriteSet::default())),
+            Some([]) => Mutation::Release,
+            Some(rest) => {
                 let payload = Payload::new(rest).expect("the payload is valid");
                 Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep }
             }
@@ -178,11 +180,12 @@ async fn take_unit(service: &Service, run_time: Duration) -> bool {
 #[tokio::test(start_paused = true)]
 async fn losers_of_a_race_do_not_wait_for_each_other() {
     const ROUND_TRIP: Duration = Duration::from_millis(10);
-    for units in [1_u32, 5] {
+    // The first two racers may want several units, so that one loses while the others can still win.
+    for (units, first_counts, expected_winners) in [(1, 1, 1), (5, 1, 5), (5, 3, 3)] {
         let (node, service) = leader();
         node.delay_commits(ROUND_TRIP);
         let owner = Owner::new("racer").expect("the owner is valid");
-        let payload = Payload::new(&vec![b'u'; units as usize]).expect("the payload is valid");
+        let payload = Payload::new(&vec![b'u'; units]).expect("the payload is valid");
         let put = service.put_payload(owner, payload);
         let create = |_| {
             let by_name = [(key("units"), put.clone())].into();
@@ -196,10 +199,12 @@ async fn losers_of_a_race_do_not_wait_for_each_other() {
         created.expect("the request is answered").expect("the entry commits");
 
         let started = Instant::now();
-        let racers = (0..100).map(|_| take_unit(&service, ROUND_TRIP));
+        let racers = (0..100).map(|number| {
+            take_units(&service, if number < 2 { first_counts } else { 1 }, ROUND_TRIP)
+        });
         let winners = futures_util::future::join_all(racers).await.into_iter().filter(|won| *won);
 
-        assert_eq!(winners.count(), units as usize);
-        assert!(started.elapsed() <= (2 * units + 3) * ROUND_TRIP, "{:?}", started.elapsed());
+        assert_eq!(winners.count(), expected_winners);
+        assert!(started.elapsed() <= 15 * ROUND_TRIP, "{:?}", started.elapsed());
     }
 }

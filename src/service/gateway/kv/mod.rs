@@ -49,6 +49,9 @@ use crate::rpc::typed::{self, LatchedTxnResult};
 /// higher limit is for leaders of older releases, which have no latches.
 const COMPUTE_ATTEMPTS_MAX: usize = 32;
 
+/// The number of conflicts after which a `compute` insists on its latches, so that it cannot starve.
+const UNPARKED_CONFLICTS_MAX: usize = 8;
+
 /// Maximum number of keys that one `compute` reads, including those that turn out to be unused.
 pub const KEYS_READ_MAX: usize = 1_536;
 
@@ -131,7 +134,7 @@ pub struct Committed<T> {
 #[derive(Default)]
 struct Progress {
     conflicts: usize,
-    /// The id from the last conflict, which the next transaction presents.
+    /// The id from the last conflict, if the next transaction presents it.
     latch_id: Option<u64>,
     /// The TTLs that are already committed, with the fencing token of each key.
     renewed: BTreeMap<LockName, (Option<Token>, Mutation)>,
@@ -332,7 +335,9 @@ impl Service {
         let latched = match response.body {
             // The leader returns the current state, and usually keeps the keys latched for the retry.
             LatchedTxnResult::Conflict { id, views } => {
-                progress.latch_id = Some(id);
+                // Without an id, the retry counts as a first attempt, and can lose with others again.
+                let presents_id = id != NOT_PARKED || progress.conflicts >= UNPARKED_CONFLICTS_MAX;
+                progress.latch_id = presents_id.then_some(id);
                 // The views follow the order of the operations, which start with the keys read.
                 let views = keys.views.keys().cloned().zip(views).collect();
                 let age =
