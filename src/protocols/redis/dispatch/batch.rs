@@ -521,24 +521,36 @@ impl Session {
     /// Runs a command on an overlay of its keys, and commits its changes. The command runs again
     /// after a conflict. It uses no work pool, so its cost must be bounded by the size of a value.
     pub(crate) async fn compute(&self, plan: &Plan) -> Reply {
-        self.compute_as(&self.request, plan).await
+        self.compute_as(&self.request, plan).await.reply
     }
 
-    /// Like [`Self::compute`], in another context than that of the connection.
-    pub(super) async fn compute_as(&self, request: &RequestContext, plan: &Plan) -> Reply {
+    /// Like [`Self::compute`], in any context.
+    pub(super) async fn compute_as(&self, request: &RequestContext, plan: &Plan) -> Computed {
         let run = |keys: Arc<KeySnapshot>| {
             let mut overlay = KeyOverlay::new(&keys);
             ready(Ok(match plan.run(&mut overlay) {
-                Ok(reply) => TxnDecision::Done(reply, overlay.changes()),
+                Ok(reply) => {
+                    let writes = overlay.changes();
+                    let put_back = plan.inverse_of_pop(&keys, &reply, &writes).map(Box::new);
+                    TxnDecision::Done(Computed { reply, put_back }, writes)
+                }
                 Err(KeyNotLoaded(name)) => TxnDecision::Reads(name.into_iter().collect()),
             }))
         };
-        match self.shared.service.compute(request, plan.names(), run).await {
-            Ok(Ok(committed)) => committed.value,
+        let reply = match self.shared.service.compute(request, plan.names(), run).await {
+            Ok(Ok(committed)) => return committed.value,
             Ok(Err(rejection)) => error::rejected(&rejection),
             Err(error) => error.into(),
-        }
+        };
+        Computed { reply, put_back: None }
     }
+}
+
+/// The result of a read-modify-write command.
+pub(super) struct Computed {
+    pub(super) reply: Reply,
+    /// The command that returns the item of a blocking pop to its list.
+    pub(super) put_back: Option<Box<Plan>>,
 }
 
 impl Batch {

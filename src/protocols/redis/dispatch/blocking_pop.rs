@@ -13,6 +13,7 @@ use oarlock_service::gateway::streams::recent_events::{FoundEvents, Interest, In
 use oarlock_service::rpc::error::ServiceError;
 use tokio::time::sleep;
 
+use super::batch::Computed;
 use crate::redis::clients::pop_queues::QueuedPop;
 use crate::redis::plans::plan::Plan;
 use crate::redis::reply::Reply;
@@ -32,13 +33,14 @@ impl Session {
             // A new list appears as the grant of its lock. Take the revision before reading the
             // keys, so that no grant is missed in between.
             let from_revision = service.recent().next_revision();
-            let reply = self.compute(plan).await;
+            let Computed { reply, put_back } = self.compute_as(&self.request, plan).await;
             let are_lists_empty = matches!(reply, Reply::NilArray | Reply::Nil);
             if !are_lists_empty {
                 // A close ends a wait, so it is no half-close, and nobody would read the reply.
                 let has_waited = stream_permit.is_some();
-                if has_waited && self.client.is_eof() {
-                    return self.put_back(plan, reply).await;
+                if let Some(push) = put_back.filter(|_| has_waited && self.client.is_eof()) {
+                    self.put_back(&push).await;
+                    return Reply::NilArray;
                 }
                 return reply;
             }
@@ -79,14 +81,15 @@ impl Session {
         }
     }
 
-    /// Returns the item in `reply` to its list, for the next waiter.
+    /// Returns an item to its list, for the next waiter.
     ///
     /// The pop takes a commit, in which a client can time out. The item may be the only signal
     /// that wakes the waiters of a lock.
-    async fn put_back(&self, pop: &Plan, reply: Reply) -> Reply {
-        let Some(push) = pop.inverse_of_pop(&reply) else { return reply };
-        let pushed = self.compute_as(&self.request.detached(), &push).await;
-        if pushed.is_error() { pushed } else { Reply::NilArray }
+    async fn put_back(&self, push: &Plan) {
+        let pushed = self.compute_as(&self.request.detached(), push).await;
+        if let Reply::Error(error) | Reply::Rejected(error) = pushed.reply {
+            tracing::info!(?error, "cannot return the item that a disconnected client has popped");
+        }
     }
 
     /// Waits until a list was created at `from_revision` or later, and the command is the first in

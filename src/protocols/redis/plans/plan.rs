@@ -10,9 +10,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use oarlock_core::command::TxnOp;
+use oarlock_core::command::{Mutation, NewTtl, TxnOp};
 use oarlock_core::ids::LockName;
-use oarlock_core::time::LeaseTime;
+use oarlock_core::query::KeyView;
+use oarlock_core::time::{LeaseTime, PayloadTtl};
+use oarlock_service::gateway::kv::{KeySnapshot, WriteSet};
 
 use super::compute::Operation;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay};
@@ -88,18 +90,29 @@ impl Plan {
         }
     }
 
-    /// Returns the push that undoes a BLPOP or BRPOP with this reply. Returns `None` for any other
-    /// command, and for a reply without an item.
-    pub(crate) fn inverse_of_pop(&self, reply: &Reply) -> Option<Self> {
-        let Self::Compute(names, Operation::Pop(side, keys, template, _)) = self else {
-            return None;
-        };
+    /// Returns the push that undoes a BLPOP or BRPOP that has read `keys`, and has produced this reply
+    /// and these writes. Returns `None` for any other command, and for a reply without an item.
+    pub(crate) fn inverse_of_pop(
+        &self,
+        keys: &KeySnapshot,
+        reply: &Reply,
+        writes: &WriteSet,
+    ) -> Option<Self> {
+        let Self::Compute(_, Operation::Pop(side, _, template, _)) = self else { return None };
         let Reply::Array(key_and_item) = reply else { return None };
-        let [Reply::Bulk(popped_key), Reply::Bulk(item)] = &key_and_item[..] else { return None };
+        let [_, Reply::Bulk(item)] = &key_and_item[..] else { return None };
+        let (name, mutation) = writes.by_name.first_key_value()?;
 
-        let (name, _) = names.iter().zip(keys).find(|(_, key)| *key == popped_key)?;
-        let push = StructureOp::ListEnd(lists::push, *side);
-        let operation = Operation::Edit(push, vec![item.clone()], Some(template.clone()));
+        // The push does not revive a list that another client deletes meanwhile. That cannot be
+        // detected if the pop has taken the last item, so then it creates the list with its old TTL.
+        let push = if *mutation == Mutation::Release { lists::push } else { lists::push_if_exists };
+        let mut template = template.clone();
+        if let Some(KeyView::Held { remaining_ms: Some(ms), .. }) = keys.views.get(name) {
+            template.ttl = NewTtl::Ms(PayloadTtl::new((*ms).max(1)).ok()?);
+        }
+
+        let operation =
+            Operation::Edit(StructureOp::ListEnd(push, *side), vec![item.clone()], Some(template));
         Some(Self::Compute(vec![name.clone()], operation))
     }
 

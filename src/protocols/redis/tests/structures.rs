@@ -136,6 +136,33 @@ async fn client_that_closes_during_its_pop_takes_no_item() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn item_of_closed_client_outlives_neither_ttl_nor_deletion_of_its_list() {
+    let node = node();
+    node.solo.delay_commits(Duration::from_millis(20));
+    let mut holder = node.connect();
+
+    let departing = blocked_client(&node, "blpop a 0").await;
+    sleep(Duration::from_secs(1)).await;
+    let push = "multi\r\nrpush a x\r\nexpire a 5\r\nexec\r\n";
+    holder.assert_replies(push, "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:1\r\n").await;
+    sleep(Duration::from_millis(10)).await;
+    drop(departing);
+    sleep(Duration::from_secs(1)).await;
+    holder.assert_replies("llen a\r\n", ":1\r\n").await;
+    sleep(Duration::from_secs(5)).await;
+    holder.assert_replies("llen a\r\n", ":0\r\n").await;
+
+    let departing = blocked_client(&node, "blpop b 0").await;
+    sleep(Duration::from_secs(1)).await;
+    holder.assert_replies("rpush b x y\r\n", ":2\r\n").await;
+    sleep(Duration::from_millis(10)).await;
+    drop(departing);
+    holder.assert_replies("del b\r\n", ":1\r\n").await;
+    sleep(Duration::from_secs(1)).await;
+    holder.assert_replies("llen b\r\n", ":0\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn killed_client_takes_no_item() {
     let node = node();
     let mut killed = blocked_client(&node, "blpop a 0\r\nset after 1").await;
