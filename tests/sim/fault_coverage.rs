@@ -108,12 +108,14 @@ pub(crate) const REACHED: &[&str] = &[
 ];
 
 /// The events that only long runs have to reach.
-const RARE: [&str; 2] = [
+const RARE: [&str; 3] = [
     // A node must be down until its peers have purged the entries that it needs, and a client must
     // then watch at that node.
     "a watcher told of a gap",
     // Two deployments of one pipeline must be granted the same lock, the later with a lower build.
     "an older build granted by an override",
+    // A client's link must fail just as it sends such a write, and stay down beyond its timeout.
+    "a write by name that arrived after its client had disconnected",
 ];
 
 #[derive(Default)]
