@@ -4,7 +4,7 @@
 //! The guarantee ends with the retention of the id. A node that was paused for longer can still
 //! forward its copy of the request, which then counts as a new one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::time::LeaseTime;
@@ -19,6 +19,9 @@ pub(super) struct Dedup {
     granted: BTreeMap<(String, LockName), Token>,
     ended_at: BTreeMap<(LockName, Token), LeaseTime>,
     observed: BTreeMap<String, Vec<(LeaseId, Token)>>,
+    /// The requests that were granted again after their retention. A client may report the
+    /// responses with both grants only afterwards.
+    regranted: BTreeSet<String>,
 }
 
 impl Invariant for Dedup {
@@ -40,13 +43,16 @@ impl Invariant for Dedup {
             if is_kept {
                 return Err(format!("{claim:?} has {} and {}", first.0, grant.token.0));
             }
-            self.observed.remove(grant.owner.as_str());
+            self.regranted.insert(grant.owner.as_str().to_owned());
         }
         Ok(())
     }
 
     fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
         let Observation::Granted { label, grants, .. } = &response.what else { return Ok(()) };
+        if self.regranted.contains(label) {
+            return Ok(());
+        }
         let now: Vec<_> = grants.iter().map(|grant| (grant.lease_id, grant.token)).collect();
         match self.observed.insert(label.clone(), now.clone()) {
             Some(first) if first != now => Err(format!("{label} was told {first:?}, then {now:?}")),
