@@ -18,7 +18,8 @@ impl LeaderService {
     /// transaction if its preconditions hold. Otherwise the response contains the current state,
     /// and the latches are parked: they stay held for a short time, until the caller retries with
     /// their `latch_id`. A transaction without writes is served as a linearizable read (P6 in
-    /// `docs/guarantees.md`) and creates no log entry.
+    /// `docs/guarantees.md`) and creates no log entry. Nothing is parked for a first attempt that has
+    /// waited behind such a read.
     pub(super) async fn execute_latched(
         &self,
         credential_id: Option<&str>,

@@ -277,7 +277,7 @@ pub fn delete_value(name: LockName) -> Proposal<bool> {
 pub(crate) enum LatchedTxnResult {
     Applied(Outcome),
     /// A precondition failed and nothing was applied. The leader keeps the latches for the caller
-    /// under `id`, and `views` is the current state of the locks.
+    /// under `id`, unless that is `NOT_PARKED`. `views` is the current state of the locks.
     Conflict {
         id: u64,
         views: Vec<KeyView>,
