@@ -102,8 +102,8 @@ impl Machine {
         at_most: usize,
     ) -> ControlFlow<KeyPage> {
         let progress = self.list(listing, at_most, |name, lock| {
-            let view =
-                self.key_view(name, &self.key_of(name, lock, &BypassedFreezes::None), self.now());
+            let key = self.key_of(name, lock, &BypassedFreezes::None);
+            let view = self.key_view(name, &key, HOLDERS_SHOWN_MAX, self.now());
             let clients = match &view {
                 KeyView::Free => 0,
                 KeyView::Held { .. } => 1,

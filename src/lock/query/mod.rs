@@ -59,6 +59,10 @@ use crate::types::outcome::{
 };
 use crate::types::time::{HolderTtl, LeaseTime, PayloadTtl};
 
+/// The number of holders that the views of [`Machine::keys`] share. That read must be atomic, so it
+/// cannot pause. A read of 256 keys, the most that a transaction writes, lists ten holders of each.
+const HOLDERS_PER_READ_MAX: usize = 2_560;
+
 /// The state of one lock, without lease ids, so that any client may read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockView {
@@ -270,23 +274,37 @@ impl Machine {
     /// Returns the key views of these locks. If one of them is held, the client may be its holder,
     /// so the freezes that cover it are ignored. `now` may be later than the lease clock, which
     /// does not advance between entries.
+    ///
+    /// The more locks there are, the fewer holders each view lists, but at least one.
     pub fn keys<'a>(
         &self,
         names: impl Iterator<Item = &'a LockName> + Clone,
         now: LeaseTime,
     ) -> Vec<KeyView> {
         let bypassed = self.bypassed_by_holder(names.clone());
-        names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
+        let share = HOLDERS_PER_READ_MAX.checked_div(names.clone().count()).unwrap_or(0);
+        let shown_max = share.clamp(1, HOLDERS_SHOWN_MAX);
+        names
+            .map(|name| self.key_view(name, &self.key_at(name, &bypassed), shown_max, now))
+            .collect()
     }
 
     /// Returns the key views that a transaction would see.
     pub fn keys_of(&self, transact: &Txn, now: LeaseTime) -> Vec<KeyView> {
         let bypassed = self.bypassed_by(transact, self.rules());
         let names = transact.ops.iter().map(|op| &op.name);
-        names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
+        names
+            .map(|name| self.key_view(name, &self.key_at(name, &bypassed), HOLDERS_SHOWN_MAX, now))
+            .collect()
     }
 
-    pub(crate) fn key_view(&self, name: &LockName, key: &KeyState<'_>, now: LeaseTime) -> KeyView {
+    pub(crate) fn key_view(
+        &self,
+        name: &LockName,
+        key: &KeyState<'_>,
+        shown_max: usize,
+        now: LeaseTime,
+    ) -> KeyView {
         match key {
             KeyState::Free => KeyView::Free,
             KeyState::Held { token, lease, attached, .. } => KeyView::Held {
@@ -296,7 +314,9 @@ impl Machine {
                 owner: lease.owner.clone(),
                 remaining_ms: lease.deadline().map(|deadline| deadline.ms_since(now)),
             },
-            KeyState::Other(lock) => KeyView::Other(Box::new(self.obstacles(name, *lock))),
+            KeyState::Other(lock) => {
+                KeyView::Other(Box::new(self.obstacles(name, *lock, shown_max)))
+            }
         }
     }
 

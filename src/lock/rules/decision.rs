@@ -304,9 +304,19 @@ impl Machine {
 
     /// Describes the holders and waiters of a lock, for a client that did not get it.
     pub(crate) fn contention(&self, name: &LockName, lock: &Lock) -> Contention {
+        self.contention_showing(name, lock, HOLDERS_SHOWN_MAX)
+    }
+
+    /// Like [`Self::contention`], with at most `shown_max` holders.
+    pub(crate) fn contention_showing(
+        &self,
+        name: &LockName,
+        lock: &Lock,
+        shown_max: usize,
+    ) -> Contention {
         Contention {
             name: name.clone(),
-            holders: self.holders(lock, HOLDERS_SHOWN_MAX),
+            holders: self.holders(lock, shown_max),
             holder_count: count(lock.holders.len()),
             queue_length: count(lock.queue.len()),
             closed_until: lock.extras().closed_until,

@@ -105,13 +105,20 @@ impl Machine {
     }
 
     /// Describes what blocks a lock: its holders or, if it has none, the owners of its freezes.
-    pub(crate) fn obstacles(&self, name: &LockName, lock: Option<&Lock>) -> Contention {
-        let mut contention = self.contention(name, lock.unwrap_or(Lock::free()));
+    /// `shown_max` limits the list of holders, and does not affect their count.
+    pub(crate) fn obstacles(
+        &self,
+        name: &LockName,
+        lock: Option<&Lock>,
+        shown_max: usize,
+    ) -> Contention {
+        let mut contention = self.contention_showing(name, lock.unwrap_or(Lock::free()), shown_max);
         if contention.holders.is_empty() && name.frozen().is_none() {
-            let freezes = self.table().freeze_index.over(name).take(HOLDERS_SHOWN_MAX);
+            let freeze_index = &self.table().freeze_index;
+            let freezes = freeze_index.over(name).take(shown_max);
             contention.holders =
                 freezes.filter_map(|(_, lease_id)| self.holder(lease_id)).collect();
-            contention.holder_count = count(contention.holders.len());
+            contention.holder_count = count(freeze_index.count(name).min(HOLDERS_SHOWN_MAX));
         }
         contention
     }

@@ -32,7 +32,8 @@ use crate::types::limits::{
     EDGES_PASSED_MAX, MESSAGES_PER_TRANSACT_MAX, TRANSACT_BYTES_MAX, count,
 };
 use crate::types::outcome::{
-    ActualKeyState, CommandResult, EndReason, LeaseEnd, Outcome, Rejection, TxnOpResult,
+    ActualKeyState, CommandResult, EndReason, HOLDERS_SHOWN_MAX, LeaseEnd, Outcome, Rejection,
+    TxnOpResult,
 };
 use crate::types::time::LockDelay;
 use crate::types::txn_effect::TxnEffect;
@@ -412,7 +413,9 @@ impl Machine {
                 token: *token,
                 has_same_payload: op.put().is_some_and(|put| put.payload == attached.payload),
             },
-            KeyState::Other(lock) => ActualKeyState::Other(self.obstacles(&op.name, *lock).into()),
+            KeyState::Other(lock) => {
+                ActualKeyState::Other(self.obstacles(&op.name, *lock, HOLDERS_SHOWN_MAX).into())
+            }
         }
     }
 

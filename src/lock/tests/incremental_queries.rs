@@ -1,5 +1,5 @@
 //! Tests that incremental queries pause within a crowded lock and within the archive, and that the
-//! pauses do not change their results.
+//! pauses do not change their results. A read of keys cannot pause, and lists fewer holders instead.
 
 use std::fmt::Debug;
 use std::ops::ControlFlow;
@@ -11,6 +11,7 @@ use oarlock_core::command::{
 use oarlock_core::ids::{LeaseId, LockName, Owner};
 use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
+use oarlock_core::query::KeyView;
 use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::overview::{OverviewParams, OverviewSearch};
 use oarlock_core::time::{LockDelay, Wait};
@@ -112,4 +113,16 @@ fn search_for_runs_pauses_within_the_archive() {
     let (runs, steps) = in_steps(&machine, start, Machine::search_runs);
     assert_eq!(runs.len(), 200);
     assert!(steps >= 20, "{steps} steps");
+}
+
+#[test]
+fn read_of_many_keys_lists_fewer_holders_and_counts_all() {
+    let machine = crowded_lock();
+    let name = LockName::new("crowded").expect("the name is valid");
+    for (key_count, listed) in [(1, 10), (256, 10), (1_536, 1), (3_000, 1)] {
+        for view in machine.keys(std::iter::repeat_n(&name, key_count), machine.now()) {
+            let KeyView::Other(lock) = view else { panic!("expected holders, got {view:?}") };
+            assert_eq!((lock.holders.len(), lock.holder_count), (listed, 300), "{key_count} keys");
+        }
+    }
 }

@@ -275,11 +275,11 @@ fn is_unchanged(old: &KeyView, new: &KeyView) -> bool {
             KeyView::Held { token: old_token, version: old_version, .. },
             KeyView::Held { token: new_token, version: new_version, .. },
         ) => old_token == new_token && old_version == new_version,
-        // A lock of another protocol has no version, so only its holders are compared.
+        // A lock of another protocol has no version, so only its holders are compared. A read
+        // of many keys lists fewer of them, so the two lists can differ in length.
         (KeyView::Other(old), KeyView::Other(new)) => {
-            let old_tokens = old.holders.iter().map(|holder| holder.token);
-            let new_tokens = new.holders.iter().map(|holder| holder.token);
-            old_tokens.eq(new_tokens)
+            let mut pairs = old.holders.iter().zip(&new.holders);
+            old.holder_count == new.holder_count && pairs.all(|(old, new)| old.token == new.token)
         }
         _ => false,
     }
