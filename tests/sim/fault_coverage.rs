@@ -91,6 +91,7 @@ pub(crate) const REACHED: &[&str] = &[
     "a grant to a resent acquire",
     "a Redis lock kept through a partial fault",
     "a grant to redis-py",
+    "a grant to Spring",
     "a grant to cache.add",
     "a grant to a pipeline",
     "a grant to Redisson",

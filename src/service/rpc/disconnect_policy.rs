@@ -24,13 +24,13 @@ use oarlock_core::command::{Mutation, Precondition, Txn, TxnOp};
 /// strictness, and a batch has the strictest policy of its commands.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DisconnectPolicy {
-    /// The request only reads, or it ends or renews something that the client has named by an id, a
-    /// token or a value. A client may send a release just before it exits.
+    /// The request only reads, or it ends or renews something that the client has named by an id or
+    /// a token. A client may send a release just before it exits.
     Continue,
     /// The gateway does not send the request. A copy that it has already sent harms no other
     /// holder, because the request only creates something, or has a condition.
     Stop,
-    /// The request acts on whatever has its name when it arrives. The gateway does not send it, and
+    /// The request acts on whatever has its name or value when it arrives. The gateway does not send it, and
     /// the leader rejects a copy that was delayed between the nodes.
     #[default]
     StopInFlight,
@@ -38,21 +38,27 @@ pub enum DisconnectPolicy {
 
 impl DisconnectPolicy {
     /// Classifies a transaction on keys.
-    ///
-    /// `Precondition::Seen` does not let a release continue. The gateway has built it from its own
-    /// read, which may have followed the disconnect.
     pub(crate) fn of_txn(txn: &Txn) -> Self {
-        if txn.ops.iter().any(is_blind_write) {
-            return Self::StopInFlight;
+        let of_messages = if txn.messages.is_empty() { Self::Continue } else { Self::Stop };
+        txn.ops.iter().map(Self::of_op).fold(of_messages, Self::max)
+    }
+
+    fn of_op(op: &TxnOp) -> Self {
+        if op.mutation == Mutation::Nothing {
+            return Self::Continue;
         }
 
-        let only_releases_by_value = txn.ops.iter().all(|op| match op.mutation {
-            Mutation::Nothing => true,
-            Mutation::Release => matches!(op.precondition, Precondition::Is(_)),
-            // A late TTL could shorten the one that the client has set since.
-            Mutation::Put(_) | Mutation::Write { .. } => false,
-        });
-        if only_releases_by_value && txn.messages.is_empty() { Self::Continue } else { Self::Stop }
+        match op.precondition {
+            // A value names no grant. Spring Integration uses one for all acquires of a process, so
+            // its late release would end its next lock.
+            Precondition::Is(_)
+            | Precondition::IsNot(_)
+            | Precondition::Anything
+            | Precondition::Held => Self::StopInFlight,
+            // `Seen` does not let a release continue. The gateway has built it from its own read,
+            // which may have followed the disconnect.
+            Precondition::Seen { .. } | Precondition::Free | Precondition::Other => Self::Stop,
+        }
     }
 }
 

@@ -64,7 +64,10 @@ impl Poller {
     }
 
     async fn poll(&mut self) {
-        self.holders += 1;
+        let reuses_id = self.recipe == Recipe::Spring;
+        if !reuses_id {
+            self.holders += 1;
+        }
         let id = format!("{}{}.", self.name, self.holders);
         let sent_at = self.env.now.ms();
         let Some(response) = self.acquire(&id).await else { return };
@@ -78,7 +81,9 @@ impl Poller {
         }
         self.work(&id, &handle, sent_at).await;
         let is_released = self.release(&handle).await;
-        if is_released && !self.has_late_acquire && self.random.per_mille(READ_BACK_PER_MILLE) {
+        // A late copy of any acquire with this id can take the lock again.
+        let may_be_acquired_again = self.has_late_acquire || reuses_id;
+        if is_released && !may_be_acquired_again && self.random.per_mille(READ_BACK_PER_MILLE) {
             self.check_release(&id, &handle).await;
         }
     }
@@ -172,7 +177,7 @@ impl Poller {
 
     /// Releases the lock, and returns whether a node has confirmed that the holder no longer has it.
     async fn release(&mut self, handle: &str) -> bool {
-        let by_name = self.recipe.release_by_name();
+        let by_name = self.recipe.release_by_name(handle);
         match (self.recipe.release_by_handle(handle), by_name) {
             // lockgate sends its release only once, and reports a failure with the status 200.
             (Some(by_handle), _) if self.recipe == Recipe::Lockgate => {
@@ -236,7 +241,7 @@ impl Poller {
         }
 
         self.env.coverage.reach("a lock left behind by an unknown outcome");
-        if let Some(request) = self.recipe.release_by_name() {
+        if let Some(request) = self.recipe.release_by_name("") {
             self.release_by_name(&request).await;
         } else {
             self.release(&rejection.text("/existingLock/id")).await;

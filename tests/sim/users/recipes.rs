@@ -29,6 +29,8 @@ const ADD_DEADLINE: &str = "local time = redis.call('time') \
 pub(super) enum Recipe {
     /// `SET NX`, and the standard script that compares and deletes.
     RedisPy,
+    /// `SET NX` and `DELEX IFEQ`, with one value for all acquires of a process.
+    Spring,
     /// `SET NX` and `DEL`, as in the `cache.add` locks of Django and Rails.
     CacheAdd,
     /// The same with `DEL` inside `MULTI`, as redis-py's `pipeline()` sends it.
@@ -47,8 +49,9 @@ pub(super) enum Recipe {
 }
 
 impl Recipe {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::RedisPy,
+        Self::Spring,
         Self::CacheAdd,
         Self::Pipeline,
         Self::Redisson,
@@ -67,9 +70,12 @@ impl Recipe {
 
     pub(super) fn ttl_ms(self) -> Option<u64> {
         match self {
-            Self::RedisPy | Self::CacheAdd | Self::Pipeline | Self::Redisson | Self::Symfony => {
-                Some(REDIS_TTL_MS)
-            }
+            Self::RedisPy
+            | Self::Spring
+            | Self::CacheAdd
+            | Self::Pipeline
+            | Self::Redisson
+            | Self::Symfony => Some(REDIS_TTL_MS),
             Self::Lockgate => Some(LOCKGATE_TTL_MS),
             Self::Huey | Self::Terraform | Self::Tracker | Self::Curl => None,
         }
@@ -79,7 +85,7 @@ impl Recipe {
     pub(super) fn acquire(self, id: &str) -> Request {
         let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
         match self {
-            Self::RedisPy | Self::CacheAdd | Self::Pipeline => {
+            Self::RedisPy | Self::Spring | Self::CacheAdd | Self::Pipeline => {
                 Request::redis(&["SET", &lock, id, "NX", "PX", &ttl])
             }
             Self::Redisson => Request::redis(&["EVAL", CREATE_HASH, "1", &lock, id, &ttl]),
@@ -158,6 +164,7 @@ impl Recipe {
     pub(super) fn grant_situation(self) -> &'static str {
         match self {
             Self::RedisPy => "a grant to redis-py",
+            Self::Spring => "a grant to Spring",
             Self::CacheAdd => "a grant to cache.add",
             Self::Pipeline => "a grant to a pipeline",
             Self::Redisson => "a grant to Redisson",
@@ -174,7 +181,9 @@ impl Recipe {
     pub(super) fn inspect(self, handle: &str) -> Request {
         let lock = self.lock();
         match self {
-            Self::RedisPy | Self::CacheAdd | Self::Pipeline => Request::redis(&["GET", &lock]),
+            Self::RedisPy | Self::Spring | Self::CacheAdd | Self::Pipeline => {
+                Request::redis(&["GET", &lock])
+            }
             Self::Redisson => Request::redis(&["HKEYS", &lock]),
             Self::Symfony => Request::redis(&["ZRANGE", &lock, "0", "-1"]),
             Self::Huey => Request::redis(&["HGET", &lock, "task"]),
@@ -215,15 +224,16 @@ impl Recipe {
             }
             Self::Tracker => Request::http(format!("GET /api/v1alpha1/unlock/{handle}"), ""),
             Self::Curl => Request::http(format!("DELETE /v1/leases/{handle}"), ""),
-            Self::CacheAdd | Self::Pipeline | Self::Huey => return None,
+            Self::Spring | Self::CacheAdd | Self::Pipeline | Self::Huey => return None,
         })
     }
 
-    /// Returns the release that has only the name of the lock, if the recipe has one. For Terraform
-    /// and curl, it is what an operator sends after the holder has died.
-    pub(super) fn release_by_name(self) -> Option<Request> {
+    /// Returns the release that does not name its grant, if the recipe has one. For Terraform and
+    /// curl, it is what an operator sends after the holder has died.
+    pub(super) fn release_by_name(self, handle: &str) -> Option<Request> {
         let lock = self.lock();
         Some(match self {
+            Self::Spring => Request::redis(&["DELEX", &lock, "IFEQ", handle]),
             Self::CacheAdd => Request::redis(&["DEL", &lock]),
             Self::Pipeline => Request::pipeline(&[&["MULTI"], &["DEL", &lock], &["EXEC"]]),
             Self::Huey => Request::redis(&["HDEL", &lock, "task"]),

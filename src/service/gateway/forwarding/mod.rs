@@ -371,7 +371,7 @@ impl Service {
         let may_wait = RequestInfo::of(&request).wait().is_some();
         // After one call of a series has timed out, the client no longer waits for the others.
         // A series is several calls whose responses the client awaits together. Only a write that
-        // continues after a disconnect, such as a release by id or by value, is still sent.
+        // continues after a disconnect, such as a release by id, is still sent.
         let is_too_late = context.is_overdue()
             && (matches!(request, RpcRequest::Read(_))
                 || request.disconnect_policy() != DisconnectPolicy::Continue);

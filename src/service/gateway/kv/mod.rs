@@ -40,7 +40,6 @@ use smallvec::SmallVec;
 use crate::Service;
 use crate::request::RequestContext;
 use crate::rpc::batch;
-use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NOT_PARKED, RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, LatchedTxnResult};
@@ -167,24 +166,15 @@ impl Service {
             return results;
         }
 
-        // A batch is denied as a whole, and stops as a whole at a disconnect. Each transaction that
-        // could succeed on its own is then sent again, from a copy.
-        let may_be_denied = self.requires_credentials();
-        let copy_of = |txn: &Txn| (may_be_denied || outlives_client(txn)).then(|| txn.clone());
-        let copies: Vec<Option<Txn>> = txns.iter().map(copy_of).collect();
+        // A batch is denied as a whole. Each transaction that could succeed on its own is then sent
+        // again, from a copy.
+        let copies = if self.requires_credentials() { txns.to_vec() } else { Vec::new() };
         let request = RpcRequest::ProposeAll(txns.into_iter().map(Command::from).collect());
-        let stops_on_disconnect = request.disconnect_policy() != DisconnectPolicy::Continue;
         let mut results = batch::split_response(self.call_as(context, request).await, count).body;
 
-        // A batch that was stopped unsent fails with `NoLeader`. A transaction that outlives its
-        // client, such as one that releases a key only if it has a given value, must be sent even
-        // then.
-        let has_stopped = stops_on_disconnect && context.is_cancelled();
-        for (copy, result) in copies.into_iter().zip(&mut results) {
-            let Some(txn) = copy else { continue };
-            let was_dropped = has_stopped && *result == Err(ServiceError::NoLeader);
+        for (txn, result) in copies.into_iter().zip(&mut results) {
             // `needs_own_rpc` detects the denial, which another transaction may have caused.
-            if batch::needs_own_rpc(result) || (was_dropped && outlives_client(&txn)) {
+            if batch::needs_own_rpc(result) {
                 *result = self.propose_txn(context, txn).await;
             }
         }
@@ -478,10 +468,6 @@ impl Progress {
         }
         ServiceError::Unknown(format!("only some of the keys may have been renewed ({error})"))
     }
-}
-
-fn outlives_client(txn: &Txn) -> bool {
-    DisconnectPolicy::of_txn(txn) == DisconnectPolicy::Continue
 }
 
 /// Whether the keys that a closure has used are too many for one transaction.
