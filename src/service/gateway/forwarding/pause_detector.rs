@@ -1,7 +1,8 @@
 //! Detects process pauses, such as a stop signal, a suspended VM or CPU starvation.
 //!
 //! Requests that clients send during a pause wait in socket buffers for an unknown time. A request
-//! that is read soon after a pause may therefore be much older than it appears.
+//! that is read soon after a pause may therefore be much older than it appears. The same
+//! applies when a node starts to serve, because it may have listened throughout its startup.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -85,10 +86,12 @@ impl ProcessPauseDetector {
         self.recent_pauses.count(Instant::now())
     }
 
-    /// Whether a request that is read now may have waited during a short or a long pause.
+    /// Whether a request that is read now may have waited during a pause or the startup.
     pub fn is_catching_up(&self) -> bool {
         let ends_at_ms =
             self.short_ends_at_ms.load(Relaxed).max(self.long_ends_at_ms.load(Relaxed));
+        // The startup counts as a short pause that has ended with the first tick.
+        let ends_at_ms = ends_at_ms.max(ms(SHORT.catch_up));
         self.is_after_pause(&SHORT, ends_at_ms)
     }
 
@@ -142,6 +145,9 @@ mod tests {
         for (kind, is_long) in [(SHORT, false), (LONG, true)] {
             let pauses = ProcessPauseDetector::default();
             assert!(!pauses.is_catching_up(), "the detector has not started");
+            pauses.tick();
+            assert!(pauses.is_catching_up(), "requests may have waited during the startup");
+            advance(SHORT.gap_min).await;
             pauses.tick();
             advance(SHORT.gap_min).await;
             assert!(!pauses.is_catching_up(), "a busy machine is no pause");
