@@ -2,6 +2,7 @@
 //! explains why they are needed.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use oarlock_core::command::{Command, Mutation, Operation, Txn};
 use oarlock_core::ids::LockName;
@@ -80,14 +81,15 @@ impl LeaderService {
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(txn, now));
         let id = if latch_id.is_none() && self.latches.has_barrier_since(&guard, arrived_at) {
-            // A transaction before this one had nothing to write. A retry with an id is always parked,
-            // so that a writer cannot starve.
+            // A transaction before this one had nothing to write, or has timed out. A retry with an id
+            // is always parked, so that a writer cannot starve.
             NOT_PARKED
-        } else if has_timed_out {
-            // A gateway that was too slow last time gets longer, or it would lose every conflict.
-            self.latches.park(guard, SLOW_PARK_TIMEOUT)
         } else {
-            self.latches.park(guard, PARK_TIMEOUT)
+            // A gateway that was too slow last time gets longer, or it would lose every conflict.
+            let timeout = if has_timed_out { SLOW_PARK_TIMEOUT } else { PARK_TIMEOUT };
+            let replicator = Arc::clone(&self.replicator);
+            let read_barrier = async move { replicator.read_barrier().await.is_ok() };
+            self.latches.park(guard, timeout, read_barrier)
         };
         Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })
     }

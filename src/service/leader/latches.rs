@@ -15,6 +15,9 @@
 //! The quorum that confirms its result also confirms what they read, so they get the current state
 //! at once, and nothing is parked for them. Those that still have to write queue again.
 //!
+//! A gateway that hangs never retries, and each of its queued transactions would keep the latches
+//! until they time out. After a timeout, a quorum therefore confirms the state in the same way.
+//!
 //! A plain transaction, which is never computed again, waits for its turn too. It shares the latch
 //! with its neighbours in the queue, because a crowd would otherwise need one log entry each.
 //!
@@ -159,7 +162,13 @@ impl LatchManager {
     }
 
     /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
-    pub(super) fn park(&self, guard: LatchGuard, timeout: Duration) -> u64 {
+    /// After a timeout, `read_barrier` runs under the latches, and returns whether it has succeeded.
+    pub(super) fn park(
+        &self,
+        guard: LatchGuard,
+        timeout: Duration,
+        read_barrier: impl Future<Output = bool> + Send + 'static,
+    ) -> u64 {
         let id = {
             let mut table = self.table();
             table.last_id += 1;
@@ -172,7 +181,12 @@ impl LatchManager {
         let latches = self.clone();
         tokio::spawn(async move {
             sleep(timeout).await;
-            drop(latches.resume(id));
+            let Some(guard) = latches.resume(id) else { return };
+
+            let started_at = latches.next_moment();
+            if read_barrier.await {
+                latches.record_barrier(&guard, started_at);
+            }
         });
         id
     }
@@ -227,14 +241,14 @@ mod tests {
         let mut context = Context::from_waker(Waker::noop());
         assert!(second.as_mut().poll(&mut context).is_pending());
         assert!(third.as_mut().poll(&mut context).is_pending());
-        let id = latches.park(first, PARK_TIMEOUT);
+        let id = latches.park(first, PARK_TIMEOUT, async { true });
         assert!(second.as_mut().poll(&mut context).is_pending(), "parked latches stay held");
         drop(latches.resume(id).expect("the latches are parked"));
         assert!(third.as_mut().poll(&mut context).is_pending(), "the second is before the third");
         let Poll::Ready(second) = second.as_mut().poll(&mut context) else {
             panic!("the second request is next")
         };
-        let id = latches.park(second, PARK_TIMEOUT);
+        let id = latches.park(second, PARK_TIMEOUT, async { true });
         // Parked latches time out unless they are resumed.
         drop(third.await);
         assert!(latches.resume(id).is_none());

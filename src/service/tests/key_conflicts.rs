@@ -208,3 +208,36 @@ async fn losers_of_a_race_do_not_wait_for_each_other() {
         assert!(started.elapsed() <= 15 * ROUND_TRIP, "{:?}", started.elapsed());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn racers_whose_gateway_hangs_delay_winner_by_one_timeout() {
+    let (node, service) = leader();
+    node.delay_commits(Duration::from_millis(10));
+    let owner = Owner::new("racer").expect("the owner is valid");
+    let payload = Payload::new(b"u").expect("the payload is valid");
+    let put = service.put_payload(owner, payload);
+
+    // Every racer finds the key free, and hangs if it has to compute again.
+    let mut racers = tokio::task::JoinSet::new();
+    for _ in 0..30 {
+        let (service, put) = (Arc::clone(&service), put.clone());
+        racers.spawn(async move {
+            let run = |keys: Arc<KeySnapshot>| {
+                let by_name = [(key("units"), put.clone())].into();
+                async move {
+                    if keys.views[&key("units")] != KeyView::Free {
+                        std::future::pending::<()>().await;
+                    }
+                    Ok(TxnDecision::Done((), WriteSet { by_name, ..WriteSet::default() }))
+                }
+            };
+            service.compute(&RequestContext::default(), [key("units")].into(), run).await.is_ok()
+        });
+    }
+    let has_won = racers.join_next().await.expect("a racer ends").expect("the task succeeds");
+    assert!(has_won);
+
+    let started = Instant::now();
+    assert!(take_units(&service, 1, Duration::ZERO).await);
+    assert!(started.elapsed() < Duration::from_millis(400), "{:?}", started.elapsed());
+}
