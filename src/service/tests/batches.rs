@@ -5,6 +5,7 @@ use oarlock_core::command::{Command, Operation};
 use oarlock_core::outcome::PerLock;
 
 use super::*;
+use crate::gateway::forwarding::batching::CommandBatch;
 use crate::gateway::forwarding::cancellation::acquiring_commands;
 use crate::rpc::batch::split_response;
 
@@ -105,4 +106,33 @@ async fn plain_acquire_overtakes_crowd_of_multi_lock_acquires() {
 
     futures_util::future::join_all(crowd).await;
     assert_eq!(leases_held(), REQUESTS * 64 + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_acquire_of_multiplexed_connection_bypasses_its_batch() {
+    for (lock_count, expected_in_batch) in [(8, 1), (9, 0)] {
+        let (_node, service) = leader();
+        let claims = (1..=lock_count).map(|number| Claim {
+            lease_id: LeaseId(number),
+            name: LockName::new(&format!("part/{number}")).expect("the name is valid"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        });
+        let claims = Claims::List(claims.collect());
+        let command = Command::from(Acquire { claims, ..acquire_in(acquire(0, 0, Some(5))) });
+        let (context, batch) = (RequestContext::default(), CommandBatch::default());
+
+        let never_abandoned = std::future::pending::<ServiceError>();
+        let request = RpcRequest::Propose(command);
+        let call = service.call_in_batch(&context, Some(&batch), request, never_abandoned);
+        let drain = async {
+            let batched = batch.take();
+            assert_eq!(batched.len(), expected_in_batch, "{lock_count} locks");
+            service.propose_batch(batched).await;
+        };
+        let (response, ()) = tokio::join!(biased; call, drain);
+
+        let body = response.expect("the call succeeds").body;
+        assert!(matches!(body, ResponseBody::Outcome(Outcome::Granted(_))), "{body:?}");
+    }
 }
