@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use oarlock_core::command::{Mutation, NewTtl, TxnOp};
+use oarlock_core::command::{NewTtl, TxnOp};
 use oarlock_core::ids::LockName;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::{LeaseTime, PayloadTtl};
@@ -101,18 +101,20 @@ impl Plan {
         let Self::Compute(_, Operation::Pop(side, _, template, _)) = self else { return None };
         let Reply::Array(key_and_item) = reply else { return None };
         let [_, Reply::Bulk(item)] = &key_and_item[..] else { return None };
-        let (name, mutation) = writes.by_name.first_key_value()?;
+        let (name, _) = writes.by_name.first_key_value()?;
 
-        // The push does not revive a list that another client deletes meanwhile. That cannot be
-        // detected if the pop has taken the last item, so then it creates the list with its old TTL.
-        let push = if *mutation == Mutation::Release { lists::push } else { lists::push_if_exists };
+        // This pop or the next one may have emptied the list, which looks the same as a deletion. The
+        // push then creates the list again, with its old TTL.
         let mut template = template.clone();
         if let Some(KeyView::Held { remaining_ms: Some(ms), .. }) = keys.views.get(name) {
             template.ttl = NewTtl::Ms(PayloadTtl::new((*ms).max(1)).ok()?);
         }
 
-        let operation =
-            Operation::Edit(StructureOp::ListEnd(push, *side), vec![item.clone()], Some(template));
+        let operation = Operation::Edit(
+            StructureOp::ListEnd(lists::push, *side),
+            vec![item.clone()],
+            Some(template),
+        );
         Some(Self::Compute(vec![name.clone()], operation))
     }
 

@@ -136,7 +136,7 @@ async fn client_that_closes_during_its_pop_takes_no_item() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn item_of_closed_client_outlives_neither_ttl_nor_deletion_of_its_list() {
+async fn item_of_closed_client_returns_to_emptied_list_with_its_ttl() {
     let node = node();
     node.solo.delay_commits(Duration::from_millis(20));
     let mut holder = node.connect();
@@ -157,9 +157,9 @@ async fn item_of_closed_client_outlives_neither_ttl_nor_deletion_of_its_list() {
     holder.assert_replies("rpush b x y\r\n", ":2\r\n").await;
     sleep(Duration::from_millis(10)).await;
     drop(departing);
-    holder.assert_replies("del b\r\n", ":1\r\n").await;
+    holder.assert_replies("lpop b\r\n", "$1\r\ny\r\n").await;
     sleep(Duration::from_secs(1)).await;
-    holder.assert_replies("llen b\r\n", ":0\r\n").await;
+    holder.assert_replies("lrange b 0 -1\r\n", "*1\r\n$1\r\nx\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
