@@ -58,12 +58,13 @@ pub(super) struct FrameReader<R> {
     buffer: BytesMut,
     frame_bytes_max: usize,
     silence_max: Duration,
+    last_frame_bytes: usize,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// `silence_max` is the idle timeout between two frames.
     pub(super) fn new(reader: R, frame_bytes_max: usize, silence_max: Duration) -> Self {
-        Self { reader, buffer: BytesMut::new(), frame_bytes_max, silence_max }
+        Self { reader, buffer: BytesMut::new(), frame_bytes_max, silence_max, last_frame_bytes: 0 }
     }
 
     /// Changes the limits, once the purpose of the connection is known.
@@ -88,10 +89,16 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             {
                 let message = decode(&self.buffer[..length], kind);
                 self.buffer.advance(length);
+                self.last_frame_bytes = length;
                 return message;
             }
             self.fill().await?;
         }
+    }
+
+    /// Returns the length of the frame that [`Self::next`] has returned last.
+    pub(super) fn last_frame_bytes(&self) -> usize {
+        self.last_frame_bytes
     }
 
     /// Returns the length of the next frame, once its header has arrived.

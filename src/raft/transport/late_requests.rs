@@ -39,6 +39,10 @@ const TOLERANCE_MS: i64 = 50;
 /// stays within those 75 ms.
 const STEP_MS: i64 = 25;
 
+/// The slowest transfer that does not make a request late, which is 8 Mbit/s. Small requests set the
+/// usual transit, so without this allowance every copy of a large one could be rejected.
+const BYTES_PER_MS_MIN: usize = 1_000;
+
 /// Creates the timed request ids of one node.
 pub(super) struct TimedIds {
     created_at: Instant,
@@ -99,7 +103,7 @@ impl TransitTracker {
 
     /// Records the arrival of a request, and returns whether it is late. Only an id with the bit
     /// `TIMED` contains the sender's time, so no other request is ever late.
-    pub(super) fn record_arrival(&mut self, id: u64) -> bool {
+    pub(super) fn record_arrival(&mut self, id: u64, bytes: usize) -> bool {
         // The transit is the latency plus the unknown offset between the two clocks, so only its
         // excess over the usual transit shows a delay. Both times have at most 43 bits, so no sum
         // or difference below can overflow.
@@ -108,6 +112,8 @@ impl TransitTracker {
         let now_ms =
             ms(clock::timer_now().saturating_duration_since(self.created_at)).cast_signed();
         let transit_ms = now_ms - sent_ms;
+        let transfer_ms = u32::try_from(bytes / BYTES_PER_MS_MIN).unwrap_or(u32::MAX);
+        let tolerance_ms = TOLERANCE_MS + i64::from(transfer_ms);
 
         // The first request of a connection, a ping, sets the estimate. It falls immediately.
         let usual_ms = self.usual_ms.unwrap_or(transit_ms).min(transit_ms);
@@ -119,10 +125,10 @@ impl TransitTracker {
         if let Some(rise) = self.last_rise
             && sent_ms + rise.from_ms < rise.at_ms
         {
-            return transit_ms - rise.from_ms.min(usual_ms) > TOLERANCE_MS;
+            return transit_ms - rise.from_ms.min(usual_ms) > tolerance_ms;
         }
 
-        let is_late = transit_ms - usual_ms > TOLERANCE_MS;
+        let is_late = transit_ms - usual_ms > tolerance_ms;
         let previous_rise = self.last_rise.take();
         // Clocks drift and routes change, so the estimate must rise too. It rises by a small step,
         // unless the previous rise had about the same transit: the link has then become slower.
@@ -164,7 +170,7 @@ mod tests {
         async fn is_late_after(&mut self, latency_ms: u64) -> bool {
             let id = self.ids.at(Instant::now());
             advance(Duration::from_millis(latency_ms)).await;
-            self.tracker.record_arrival(id)
+            self.tracker.record_arrival(id, 0)
         }
     }
 
@@ -179,7 +185,7 @@ mod tests {
             }
             advance(Duration::from_millis(latency_ms)).await;
 
-            assert!(stalled.into_iter().all(|id| link.tracker.record_arrival(id)));
+            assert!(stalled.into_iter().all(|id| link.tracker.record_arrival(id, 0)));
             assert!(!link.is_late_after(latency_ms).await, "the retry is served");
             assert!(link.is_late_after(latency_ms + 51).await, "the stall has left no trace");
         }
@@ -198,7 +204,7 @@ mod tests {
                     advance(Duration::from_millis(150)).await;
                 }
                 assert!(
-                    stalled.into_iter().all(|id| link.tracker.record_arrival(id)),
+                    stalled.into_iter().all(|id| link.tracker.record_arrival(id, 0)),
                     "{stalls_ms:?}"
                 );
             }
@@ -217,11 +223,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn large_request_gets_time_for_its_transfer() {
+        for (latency_ms, is_late) in [(250, false), (251, true)] {
+            let mut link = Link::open(0).await;
+            let id = link.ids.at(Instant::now());
+            advance(Duration::from_millis(latency_ms)).await;
+            assert_eq!(link.tracker.record_arrival(id, 200_000), is_late, "{latency_ms} ms");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn clock_drift_makes_no_request_late() {
         let mut tracker = TransitTracker::new();
         for second in 0..3_600 {
             assert!(
-                !tracker.record_arrival(TIMED | ((second * 990) << COUNTER_BITS)),
+                !tracker.record_arrival(TIMED | ((second * 990) << COUNTER_BITS), 0),
                 "after {second} s"
             );
             advance(Duration::from_secs(1)).await;
@@ -232,14 +248,14 @@ mod tests {
     async fn id_of_older_release_is_never_late() {
         let mut link = Link::open(0).await;
         advance(Duration::from_secs(5)).await;
-        assert!(!link.tracker.record_arrival(1));
+        assert!(!link.tracker.record_arrival(1, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn extreme_ids_do_not_overflow() {
         let mut link = Link::open(0).await;
         for id in [u64::MAX, TIMED].into_iter().chain([TIMED; 100]) {
-            link.tracker.record_arrival(id);
+            link.tracker.record_arrival(id, 0);
         }
     }
 
