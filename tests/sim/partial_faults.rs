@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::FutureExt as _;
 use oarlock_core::command::{Acquire, Operation};
-use oarlock_core::ids::{LeaseId, RequestId};
+use oarlock_core::ids::{LeaseId, Metadata, RequestId};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::Grace;
 use oarlock_service::rpc::error::ServiceError;
@@ -104,6 +104,23 @@ fn node_that_is_cut_off_rejects_a_new_wait_immediately() {
         let result = call_as_admin(&gateway.service, wait).now_or_never();
         assert_eq!(result, Some(Err(ServiceError::NoLeader)), "restarts: {restarts}");
     }
+}
+
+#[test]
+fn follower_whose_large_requests_are_lost_is_not_ready() {
+    let mut fixture = cluster_with_leader(LEADER);
+    fixture.cluster.step(HEALING, &Step::Mtu { node: GATEWAY, bytes: Some(1_400) });
+    // The gateway sends this request again on each new connection.
+    let metadata = Metadata::default().with("note", &"x".repeat(2_000)).expect("the note fits");
+    let acquire = Acquire { request_id: Some(RequestId(1)), metadata, ..waiting_acquire(1) };
+    let _waiter = fixture.start(&acquire.into());
+
+    let is_unready = |fixture: &Fixture| readiness(fixture, GATEWAY).is_err();
+    assert!(fixture.runs_until(FAULT_MS, is_unready), "the gateway is still ready");
+    assert!(!fixture.runs_until(5_000, |fixture| !is_unready(fixture)), "its readiness flaps");
+
+    fixture.cluster.step(HEALING, &Step::Mtu { node: GATEWAY, bytes: None });
+    assert!(fixture.runs_until(FAULT_MS, |fixture| !is_unready(fixture)), "it stays unready");
 }
 
 #[test]

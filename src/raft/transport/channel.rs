@@ -22,6 +22,7 @@ use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::mutex::lock;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::clock;
 use crate::transport::connection::{
     AcceptedStream, PeerConnection, PendingResponse, TaskGuard, silence_max,
 };
@@ -52,6 +53,10 @@ const FAILURES_LOGGED: u32 = 10;
 /// A member's address is treated as unresponsive after this many consecutive attempts without a
 /// welcome. A single attempt can time out merely because this process was paused.
 const SILENT_ATTEMPTS: u32 = 2;
+
+/// A link is unfit for forwarding while two of its connections have timed out within this time. With a
+/// wrong MTU, each handshake succeeds, and the first large request blocks the connection for 3 s.
+const REPEATED_TIMEOUT_WINDOW: Duration = Duration::from_secs(10);
 
 /// The error of a connection attempt, shared by all callers that waited for it.
 type AttemptError = Arc<io::Error>;
@@ -87,6 +92,8 @@ struct RemoteEnd {
     attempts_since_welcome: AtomicU32,
     /// Whether the peer's latest welcome had the flag [`ACCEPTS_REVERSE`].
     accepts_reverse: AtomicBool,
+    /// The last two times at which an open connection has timed out, the earlier one first.
+    timed_out_at: Mutex<[Option<Instant>; 2]>,
 }
 
 /// The addresses at which a peer may be found, and the instance that is expected there.
@@ -121,6 +128,7 @@ impl PeerChannel {
             last_rejection: Mutex::default(),
             attempts_since_welcome: AtomicU32::new(0),
             accepts_reverse: AtomicBool::new(false),
+            timed_out_at: Mutex::default(),
         };
         Self {
             remote: Arc::new(remote),
@@ -261,9 +269,10 @@ impl PeerChannel {
         }
     }
 
-    /// Returns whether there is an open connection for forwarded requests.
+    /// Returns whether there is an open connection for forwarded requests, on a link that carries them.
     pub(super) fn can_forward(&self) -> bool {
-        self.is_connected() || self.remote.reverse_connection().is_some()
+        let is_open = self.is_connected() || self.remote.reverse_connection().is_some();
+        is_open && !self.remote.keeps_timing_out()
     }
 
     /// Returns the connection for a forwarded request. While this node has none of its own, that is
@@ -333,9 +342,8 @@ impl RemoteEnd {
         self.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
         let error = match self.open(self.purpose).await {
             Ok(stream) => {
-                // If this connection fails later, it reports 0 earlier failures.
                 let remote = Arc::clone(&self);
-                let on_failure = move |error: io::Error| remote.note_failure(&error.to_string(), 0);
+                let on_failure = move |error: io::Error| remote.note_broken_connection(&error);
                 return Ok(self.local.spawn_connection(self.peer, stream, on_failure));
             }
             Err(error) => error,
@@ -495,6 +503,21 @@ impl RemoteEnd {
 
     fn reverse_connection(&self) -> Option<PeerConnection> {
         self.local.reverse_connections.get(self.peer)
+    }
+
+    fn note_broken_connection(&self, error: &io::Error) {
+        if error.kind() == io::ErrorKind::TimedOut {
+            let mut timed_out_at = lock(&self.timed_out_at);
+            *timed_out_at = [timed_out_at[1], Some(clock::now())];
+        }
+        // The attempt that opened this connection has ended any series of failures.
+        self.note_failure(&error.to_string(), 0);
+    }
+
+    fn keeps_timing_out(&self) -> bool {
+        let [earlier, _] = *lock(&self.timed_out_at);
+        earlier
+            .is_some_and(|at| clock::now().saturating_duration_since(at) < REPEATED_TIMEOUT_WINDOW)
     }
 
     /// Records that a connection ended or could not be established, after `failures` earlier
