@@ -14,6 +14,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
+
 use crate::disk::{FileHandle, Files, if_exists, preallocate};
 use crate::log::metadata::{LogMetadata, RecordEffect};
 use crate::log::record::{LogRecord, SEAL_BYTES, SegmentHeader};
@@ -321,9 +323,8 @@ impl LogWriter {
                 Ok(file) if self.is_sealed || file.size()? >= size => return Ok(file),
                 // The spare is too small for the record.
                 Ok(_) => self.files.remove(&name)?,
-                // The disk was full when the spare was created. That may have been long ago, so
-                // retry.
-                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.is_sealed => {
+                // The spare may have failed long ago, so the shortage may be over.
+                Err(error) if is_shortage(&error) && !self.is_sealed => {
                     tracing::debug!(%error, "cannot preallocate the next log segment; retrying");
                     if_exists(self.files.remove(&name))?;
                 }
@@ -374,4 +375,11 @@ impl LogWriter {
             operation.completion.report(Some(reason));
         }
     }
+}
+
+/// Whether the host has run out of disk space or of file descriptors. Other errors are not retried,
+/// because a failed sync may have lost data.
+fn is_shortage(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::StorageFull
+        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }

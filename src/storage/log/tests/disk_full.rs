@@ -1,12 +1,15 @@
-//! Tests the log on a disk that is temporarily full.
+//! Tests the log on a disk that is temporarily full, and on a host without file descriptors.
 
 use std::sync::atomic::AtomicBool;
+
+use rustix::io::Errno;
 
 use super::*;
 use crate::testing::Hooks;
 
 /// Simulates a full disk: creating the next file fails and leaves an empty file behind.
 struct FullDisk {
+    error: Errno,
     full: AtomicBool,
     /// If set, the disk stays full until the reserve is released.
     reserve: AtomicBool,
@@ -17,7 +20,7 @@ impl Hooks for FullDisk {
         if self.reserve.load(Ordering::SeqCst) && self.full.load(Ordering::SeqCst)
             || self.full.swap(false, Ordering::SeqCst)
         {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(self.error.into());
         }
         Ok(())
     }
@@ -29,16 +32,21 @@ impl Hooks for FullDisk {
 
 #[test]
 fn preallocation_is_retried_after_full_disk() {
-    write_on_a_full_disk(false);
+    write_on_a_full_disk(Errno::NOSPC, false);
+}
+
+#[test]
+fn preallocation_is_retried_after_shortage_of_file_descriptors() {
+    write_on_a_full_disk(Errno::MFILE, false);
 }
 
 #[test]
 fn preallocation_releases_reserve_on_full_disk() {
-    write_on_a_full_disk(true);
+    write_on_a_full_disk(Errno::NOSPC, true);
 }
 
-fn write_on_a_full_disk(has_reserve: bool) {
-    let disk = Arc::new(FullDisk { full: false.into(), reserve: has_reserve.into() });
+fn write_on_a_full_disk(error: Errno, has_reserve: bool) {
+    let disk = Arc::new(FullDisk { error, full: false.into(), reserve: has_reserve.into() });
     let files = MemoryFiles::new().with_hooks(disk.clone());
     let fatal: Fatal = Arc::new(|why| panic!("the log gave up: {why}"));
     // Every record must fit in a normal segment. An oversized segment is allocated on demand and
