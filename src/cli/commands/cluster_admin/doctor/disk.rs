@@ -12,7 +12,7 @@ use rustix::fs::statvfs;
 use rustix::process::geteuid;
 use tokio::time::timeout;
 
-use super::{Check, Finding, fail, pass, warn};
+use super::{Check, Finding, Verdict, fail, pass, warn};
 
 /// The directory that systemd creates for `cluster/oarlock.service`.
 pub(super) const STATE_DIRECTORY: &str = "/var/lib/oarlock";
@@ -96,7 +96,25 @@ fn space(dir: &Path, config: &Config) -> Finding {
 
     let has_reserve = fs::metadata(config.data_dir.join("reserve"))
         .is_ok_and(|reserve| reserve.len() == config.reserve_bytes);
-    check_free_space(free_bytes, has_reserve, config)
+    let space = check_free_space(free_bytes, has_reserve, config);
+    if space.verdict != Verdict::Pass {
+        return space;
+    }
+    check_free_inodes(stat.f_files, stat.f_favail).unwrap_or(space)
+}
+
+/// Warns if few more files can be created. A file system without such a limit reports no inodes.
+///
+/// A node does not check this, because some network file systems report that no inode is free.
+fn check_free_inodes(inodes: u64, free_inodes: u64) -> Option<Finding> {
+    const FREE_INODES_MIN: u64 = 1_000;
+
+    (inodes > 0 && free_inodes < FREE_INODES_MIN).then(|| {
+        warn(
+            format!("only {free_inodes} inodes are free"),
+            "delete files of other programs, because a node stops if it cannot create a file",
+        )
+    })
 }
 
 /// Fails if too little space is free for the node to grant locks, and warns if little is to spare.
@@ -251,7 +269,6 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::cli::commands::cluster_admin::doctor::Verdict;
 
     #[test]
     fn advice_for_missing_data_dir_never_changes_parent() {
@@ -271,6 +288,14 @@ mod tests {
         assert_eq!(check_free_space(121 << 20, false, &config).verdict, Verdict::Fail);
         assert_eq!(check_free_space(121 << 20, true, &config).verdict, Verdict::Warn);
         assert_eq!(check_free_space(128 << 20, false, &config).verdict, Verdict::Warn);
+    }
+
+    #[test]
+    fn few_free_inodes_warn_unless_file_system_has_no_limit() {
+        let checked = |inodes, free| check_free_inodes(inodes, free).map(|found| found.verdict);
+        assert_eq!(checked(65_536, 999), Some(Verdict::Warn));
+        assert_eq!(checked(65_536, 1_000), None);
+        assert_eq!(checked(0, 0), None);
     }
 
     #[test]
