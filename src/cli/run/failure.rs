@@ -151,20 +151,20 @@ impl Failure {
             return level_7::keep(client, lock, holder_name, reason, is_stopped, retrier).await;
         }
 
-        // A command that joins the lock of a named holder inherits its lock-delay, and no response
-        // shows whether there is one. An old cluster has rejected the report but is reachable, so
-        // it can be asked whether the command has joined. After any other error, assume so.
-        let may_inherit_delay = match holder_name {
-            Some(name) if is_stopped && error.may_be_unsupported() => {
-                level_7::may_have_joined(client, name, lock.leases()).await
+        // A release would count as a success, so it is only for a cluster that has no failure reports.
+        // It would also skip a lock-delay, so the leases are left to expire if one is at stake.
+        if error.may_be_unsupported() && lock_delay.is_none() {
+            // A command that joins the lock of a named holder inherits its lock-delay, and no
+            // response shows whether there is one.
+            let may_inherit_delay = match holder_name {
+                Some(name) if is_stopped => {
+                    level_7::may_have_joined(client, name, lock.leases()).await
+                }
+                Some(_) | None => false,
+            };
+            if !may_inherit_delay {
+                return release_by(lock, deadline).await;
             }
-            Some(_) => is_stopped,
-            None => false,
-        };
-        // A release would skip a lock-delay and free a lock that is to be kept. If either is at
-        // stake, the leases are left to expire instead.
-        if !self.keeps_lock && lock_delay.is_none() && !may_inherit_delay {
-            return release_by(lock, deadline).await;
         }
 
         // A lost lock has already been reported, so it is mentioned only if it was to be kept.
@@ -229,12 +229,15 @@ impl Failure {
         }
 
         let expiry = describe_expiry(lock);
-        let cause = if error.may_be_unsupported() {
-            "the cluster is below feature level 8".to_owned()
-        } else {
-            error.to_string()
-        };
-        format!("{names} is not released, so that any lock-delay applies; it {expiry}: {cause}")
+        if error.may_be_unsupported() {
+            return format!(
+                "{names} is not released, so that any lock-delay applies; it {expiry}: the cluster \
+                 is below feature level 8"
+            );
+        }
+        format!(
+            "{names} is not released, because the failure was not recorded; it {expiry}: {error}"
+        )
     }
 }
 

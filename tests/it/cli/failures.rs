@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::cli::late_grants::Proxy;
 use crate::cli::named_holders::{Shell, UNTIL_GO, assert_contains, wait_expecting};
 use crate::cli::run::signal;
 use crate::support::cluster::{Cluster, eventually};
@@ -197,6 +198,19 @@ fn history_shows_whether_job_failed_or_was_stopped() {
     assert_contains(&history, "still held (failed): the command failed with exit code 4\n");
     let timeline = shell.run_expecting(0, "oarlock history results/a --timeline");
     assert_contains(&timeline, "2 failed, 1 stopped, most recently ");
+}
+
+#[test]
+fn failed_job_is_not_released_as_success_if_its_report_is_lost() {
+    let shell = Shell::new();
+    let proxy = Proxy::start(shell.cluster.api(1), &["/v1/failures"]);
+    proxy.resume();
+
+    let options = format!("--endpoint {} --ttl 10m --timeout 5s", proxy.address);
+    let printed =
+        shell.run_expecting(3, &format!("oarlock run lost-report {options} -- sh -c 'exit 3'"));
+    assert_contains(&printed, "is not released, because the failure was not recorded");
+    assert_eq!(shell.json("inspect lost-report")["held"], true);
 }
 
 #[test]

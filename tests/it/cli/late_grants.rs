@@ -11,13 +11,6 @@ use crate::cli::named_holders::Shell;
 use crate::cli::run::text;
 use crate::support::cluster::{eventually, with_growing_time};
 
-/// What a [`Proxy`] does with renewals.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Renewals {
-    Forwarded,
-    Dropped,
-}
-
 /// A TCP proxy that holds back all responses until it is resumed.
 pub(super) struct Proxy {
     pub(super) address: String,
@@ -25,7 +18,8 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    pub(super) fn start(node: &str, renewals: Renewals) -> Self {
+    /// Starts a proxy that closes a connection instead of forwarding a request to a dropped path.
+    pub(super) fn start(node: &str, dropped_paths: &'static [&'static str]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let address = listener.local_addr().expect("the socket is bound").to_string();
         let proxy = Self { address, resumed: Arc::default() };
@@ -37,7 +31,7 @@ impl Proxy {
                 let to_client = client.try_clone().expect("the handle is cloned");
                 let from_node = node.try_clone().expect("the handle is cloned");
                 let resumed = Arc::clone(&resumed);
-                thread::spawn(move || forward_requests(&client, &node, renewals));
+                thread::spawn(move || forward_requests(&client, &node, dropped_paths));
                 thread::spawn(move || {
                     resumed.wait();
                     std::io::copy(&mut &from_node, &mut &to_client)
@@ -52,11 +46,11 @@ impl Proxy {
     }
 }
 
-fn forward_requests(mut client: &TcpStream, mut node: &TcpStream, renewals: Renewals) {
+fn forward_requests(mut client: &TcpStream, mut node: &TcpStream, dropped_paths: &[&str]) {
     let mut bytes = vec![0; 16 * 1024];
     while let Ok(count @ 1..) = client.read(&mut bytes) {
-        let is_renewal = String::from_utf8_lossy(&bytes[..count]).contains("/renew");
-        let is_dropped = is_renewal && renewals == Renewals::Dropped;
+        let request = String::from_utf8_lossy(&bytes[..count]);
+        let is_dropped = dropped_paths.iter().any(|path| request.contains(path));
         if is_dropped || node.write_all(&bytes[..count]).is_err() {
             break;
         }
@@ -73,7 +67,7 @@ fn assert_acquires_again(command: &str, lock: &str, rest: &str) {
         let lock = format!("{lock}/{ttl_s}");
         let grants = || shell.json(&format!("history {lock}"))["grants"].clone();
 
-        let proxy = Proxy::start(shell.cluster.api(1), Renewals::Forwarded);
+        let proxy = Proxy::start(shell.cluster.api(1), &[]);
         let options = format!("--endpoint {} --ttl {ttl_s}s --timeout 2m", proxy.address);
         let job = shell.start(&format!("oarlock {command} {lock} {options} {rest}"));
         eventually("the grant expires", || (grants()[0]["how"] == "expired").then_some(()));

@@ -3,7 +3,7 @@
 
 use std::process::Child;
 
-use crate::cli::late_grants::{Proxy, Renewals};
+use crate::cli::late_grants::Proxy;
 use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
 use crate::cli::run::{is_held, signal};
 use crate::support::cluster::eventually;
@@ -12,7 +12,7 @@ const OPTIONS: &str = "--once-per 24h --ttl 10s";
 
 /// Starts the job behind a proxy, and returns when its lock is granted but it does not know yet.
 fn start_without_response(shell: &Shell, lock: &str, options: &str) -> (Child, Proxy) {
-    let proxy = Proxy::start(shell.cluster.api(1), Renewals::Dropped);
+    let proxy = Proxy::start(shell.cluster.api(1), &["/renew"]);
     let run = format!("oarlock run {lock} --endpoint {} {OPTIONS} {options}", proxy.address);
     let job = shell.start(&format!("{run} -- echo worked"));
     eventually("the tick is granted", || is_held(&shell.cluster, lock).then_some(()));
