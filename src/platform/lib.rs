@@ -27,7 +27,6 @@ use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::SocketAddr as UnixAddress;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Pid;
@@ -98,11 +97,8 @@ pub trait Platform {
     /// Makes this process the parent of each descendant whose own parent exits.
     fn adopt_orphans(&self);
 
-    /// Prepares a child that will call [`Self::set_process_name`] with the same name. Linux lets a
-    /// process rename itself, whereas in the fallback only its parent can choose the name.
-    fn prepare_process_name(&self, child: &mut Command, name: &str);
-
-    /// Sets the [`Process::name`] of this process, if possible.
+    /// Sets the [`Process::name`] of this process. The fallback does nothing, because there the name is
+    /// the first argument, which only the parent can choose.
     fn set_process_name(&self, name: &str);
 
     /// Returns the signals that this process ignores, as under `nohup`. The fallback checks only

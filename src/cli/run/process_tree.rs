@@ -7,11 +7,14 @@
 //! systems, each scan recognizes such an orphan if an earlier scan saw it in the tree, or if it is
 //! in the process group of the command or of a member. That misses a daemon which left the group
 //! and lost its parent between two scans, so [`warn_of_untracked_orphans`] tells the user.
+//!
+//! A scan can also fail, or omit processes. The group in which the command started is then signalled
+//! as a whole, whether the scan shows its members or not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use oarlock_platform::{Process, ProcessHandle, platform};
+use oarlock_platform::{Process, platform};
 use rustix::io::{Errno, Result};
 use rustix::process::{
     Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
@@ -20,7 +23,7 @@ use rustix::process::{
 use crate::cli::run::log_line;
 
 /// The process name of the watchdog. It differs from the binary's name, so that the watchdog
-/// survives `killall -9 oarlock` and can terminate the command.
+/// survives `killall -9 oarlock` and `pkill -9 -f 'oarlock run'`, and can terminate the command.
 pub(super) const WATCHDOG_NAME: &str = "run-guard";
 /// A program that leads its own process group and forwards signals to it. Only the leader is
 /// signalled, because Terraform and others treat a second signal as a request to exit without
@@ -193,9 +196,9 @@ impl ProcessTree {
     /// Returns true if all descendants have exited.
     pub(super) fn is_empty(&mut self) -> bool {
         let processes = self.scan();
-        if processes.is_empty() && !platform().can_adopt_orphans() {
-            // A failed scan must not release the lock while the command runs.
-            return test_kill_process_group(self.command_group).is_err();
+        // An incomplete scan must not release the lock while the command runs.
+        if !is_complete(&processes) && test_kill_process_group(self.command_group).is_ok() {
+            return false;
         }
         self.members(&processes).iter().all(|member| member.is_dead)
     }
@@ -220,13 +223,21 @@ impl ProcessTree {
     /// yet. Returns the live processes that cannot be signalled because they belong to another
     /// user.
     fn signal_remaining_of(&mut self, processes: &[Process], signal: Signal) -> ForeignProcesses {
-        // If the scan failed, the group in which the command started is the only known target.
-        if processes.is_empty() && self.signalled_groups.insert(self.command_group.as_raw_pid()) {
+        // A group is signalled as a whole only if it has no outsiders, which these ids reveal.
+        let member_pids = self.member_pids(processes);
+
+        // The loop below reaches a group only through a member that the scan shows.
+        let command_group = self.command_group.as_raw_pid();
+        let shows_command_group = processes
+            .iter()
+            .any(|process| process.group == command_group && member_pids.contains(&process.id()));
+        if !is_complete(processes)
+            && !shows_command_group
+            && self.signalled_groups.insert(command_group)
+        {
             let _ = send_to_group(self.command_group, signal);
         }
 
-        // A group is signalled as a whole only if it has no outsiders, which these ids reveal.
-        let member_pids = self.member_pids(processes);
         // A nested `oarlock run` forwards the signal itself, so the subtree of its watchdog would
         // get the signal twice.
         let targets = self.members_except(processes, |process| process.name == WATCHDOG_NAME);
@@ -297,17 +308,26 @@ impl ProcessTree {
         // Children are killed first, because the kernel resumes the stopped members of a process
         // group that becomes orphaned.
         let mut foreign = ForeignProcesses::new();
-        for (description, handle) in stopped.into_iter().rev() {
-            if handle.send(Signal::KILL) == Err(Errno::PERM) {
-                foreign.push(description);
+        for member in stopped.iter().rev() {
+            if send_if_same(member, Signal::KILL) == Err(Errno::PERM) {
+                foreign.push(describe(member));
+            }
+        }
+
+        // Only its group leads to a hidden process. The command's group comes last, because the
+        // watchdog is in it.
+        if !is_complete(&self.scan()) {
+            let leaders = stopped.iter().filter(|member| member.group == member.id());
+            for group in leaders.map(|leader| leader.pid).chain([self.command_group]) {
+                let _ = kill_process_group(group, Signal::KILL);
             }
         }
         foreign
     }
 
     /// Sends SIGSTOP to all live descendants, including those that are forked meanwhile. Returns
-    /// `name (pid)` and a handle for each, with parents before their children.
-    fn stop_all(&mut self) -> Vec<(String, ProcessHandle)> {
+    /// them, with parents before their children.
+    fn stop_all(&mut self) -> Vec<Process> {
         let mut stopped = Vec::new();
         let mut seen = MemberIds::new();
         let mut unchanged_scans = 0;
@@ -315,11 +335,6 @@ impl ProcessTree {
         // command that forks endlessly.
         for _ in 0..ROUNDS_MAX {
             let processes = self.scan();
-            if processes.is_empty() {
-                // The scan failed, so only the command's initial group can be killed.
-                let _ = kill_process_group(self.command_group, Signal::KILL);
-            }
-
             let mut new_members = self.members(&processes);
             new_members.retain(|member| seen.insert(member_id(member)));
 
@@ -331,12 +346,9 @@ impl ProcessTree {
             }
 
             for member in new_members.into_iter().filter(|member| !member.is_dead) {
-                // There is no handle for a process that has exited since the scan.
-                if let Some(handle) = platform().open_process(member.pid, Some(&member.start)) {
-                    // If this fails, so does the SIGKILL that follows, which reports it.
-                    let _ = handle.send(Signal::STOP);
-                    stopped.push((describe(member), handle));
-                }
+                // If this fails, so does the SIGKILL that follows, which reports it.
+                let _ = send_if_same(member, Signal::STOP);
+                stopped.push(member.clone());
             }
         }
         stopped
@@ -353,12 +365,25 @@ pub(super) fn warn_of_untracked_orphans() {
     }
 }
 
+/// Whether a scan shows all processes. The mount option `hidepid`, and `ProtectProc` in systemd, hide
+/// those that this process may not trace, such as process 1 or a program with a file capability.
+fn is_complete(processes: &[Process]) -> bool {
+    processes.iter().any(|process| process.pid.is_init())
+}
+
 fn member_id(process: &Process) -> (i32, String) {
     (process.id(), process.start.clone())
 }
 
 fn describe(process: &Process) -> String {
     format!("{} ({})", process.name, process.id())
+}
+
+/// Signals a process, unless it has exited since the scan. The handle is not kept for the next signal,
+/// because a tree can have more members than this process may open files.
+fn send_if_same(process: &Process, signal: Signal) -> Result<()> {
+    let handle = platform().open_process(process.pid, Some(&process.start));
+    handle.ok_or(Errno::SRCH)?.send(signal)
 }
 
 /// Sends a signal followed by SIGCONT, because a stopped process handles signals only after it

@@ -11,7 +11,6 @@ use std::os::fd::BorrowedFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::SocketAddr as UnixAddress;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{self, DumpableBehavior, Pid, Resource};
@@ -86,8 +85,6 @@ impl Platform for Linux {
     fn adopt_orphans(&self) {
         let _ = process::set_child_subreaper(Some(process::getpid()));
     }
-
-    fn prepare_process_name(&self, _child: &mut Command, _name: &str) {}
 
     fn set_process_name(&self, name: &str) {
         let _ = fs::write("/proc/self/comm", name);

@@ -12,6 +12,12 @@ use crate::{Process, ProcessHandle, SignalSet, Usage};
 const TICK_MS: u64 = 10;
 
 pub(super) fn list() -> Vec<Process> {
+    // A `/proc` of another PID namespace has other ids, so signals would miss their processes.
+    let own_entry = fs::read_link("/proc/self").unwrap_or_default();
+    if own_entry.to_str() != Some(&std::process::id().to_string()) {
+        return Vec::new();
+    }
+
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     pids.filter_map(read).collect()

@@ -6,9 +6,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::SocketAddr as UnixAddress;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, getpgid, getrlimit, setrlimit};
@@ -94,10 +92,6 @@ impl Platform for Posix {
     }
 
     fn adopt_orphans(&self) {}
-
-    fn prepare_process_name(&self, child: &mut Command, name: &str) {
-        child.arg0(name);
-    }
 
     fn set_process_name(&self, _name: &str) {}
 

@@ -6,7 +6,7 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -213,4 +213,65 @@ fn children_of_crashed_command_exit_before_release() {
     assert_eq!(code, Some(139));
     assert!(why.contains("killed by signal 11"), "{why}");
     assert!(!is_running(&pid(&file)) && !is_held(&cluster, "run/crashed"));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+#[ignore = "needs root, for namespaces"]
+fn command_that_proc_does_not_show_is_stopped() {
+    // The command hides itself with PR_SET_DUMPABLE, reports SIGTERM, and needs SIGKILL.
+    const COMMAND: &str = "import ctypes, signal, time\n\
+        signal.signal(signal.SIGTERM, lambda *_: print('told', flush=True))\n\
+        ctypes.CDLL(None).prctl(4, 0)\n\
+        print('started', flush=True)\n\
+        time.sleep(60)\n\
+        print('survived')";
+    const HIDEPID: &str = r#"mount -t proc -o hidepid=2,gid=65533 proc /proc &&
+        setpriv --bounding-set=-sys_ptrace --inh-caps=-sys_ptrace "$@""#;
+    crate::support::requires::require(&[crate::support::requires::MOUNTS]);
+    let cluster = Cluster::shared();
+
+    // The second environment has the `/proc` of another PID namespace.
+    for (namespace, setup) in [("--mount", HIDEPID), ("--pid", r#""$@"; exit"#)] {
+        let mut wrapper = Command::new("unshare");
+        wrapper.args([namespace, "--fork", "sh", "-c", setup, "-", env!("CARGO_BIN_EXE_oarlock")]);
+        wrapper.args(["run", "run/hidden", "--ttl", "1m", "--stop-before", "3s"]);
+        wrapper.args(["--at-most", "5s", "--", "python3", "-c", COMMAND]);
+        let output = wrapper.env("OARLOCK_ENDPOINTS", cluster.api(1)).output();
+        let output = output.expect("the command starts");
+
+        assert_eq!(output.status.code(), Some(124), "{namespace}: {output:?}");
+        // On a slow host, SIGTERM can end Python while it starts.
+        let stdout = text(&output.stdout);
+        assert!(["started\ntold\n", ""].contains(&stdout.as_str()), "{namespace}: {output:?}");
+    }
+}
+
+#[test]
+fn tree_with_more_members_than_file_descriptors_is_killed() {
+    let cluster = Cluster::shared();
+    let file = cluster.dir.path().join("last");
+    // `set -m` gives each worker a process group of its own.
+    let script = format!(
+        "set -m; trap '' TERM; for _ in $(seq 100); do sleep 600 & done; echo $! > {}; wait",
+        file.display()
+    );
+    let mut wrapper = Command::new("sh");
+    wrapper.args(["-c", r#"ulimit -n 64; exec "$@""#, "-", env!("CARGO_BIN_EXE_oarlock")]);
+    wrapper.args(["run", "run/many", "--ttl", "10s", "--", "bash", "-c", &script]);
+    wrapper.env("OARLOCK_ENDPOINTS", cluster.api(1)).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut wrapper = wrapper.spawn().expect("the command starts");
+    let last_worker = pid(&file);
+
+    signal(&wrapper, "-KILL");
+    wrapper.wait().expect("the process exits");
+    eventually("the last worker is killed", || (!is_running(&last_worker)).then_some(()));
+}
+
+#[test]
+fn pattern_for_oarlock_run_does_not_match_watchdog() {
+    let cluster = Cluster::shared();
+    let script = "ps -o args= -p $PPID";
+    let output = oarlock_run(cluster.api(1), &["run/named"], script).output();
+    assert_eq!(text(&output.expect("the command starts").stdout), "run-guard run-guard\n");
 }
