@@ -55,7 +55,7 @@ pub(super) struct CommandExit {
     pub(super) had_terminal: bool,
     /// The command was told to stop for a reason other than a lost lock or `--at-most`.
     pub(super) was_signalled: bool,
-    /// A termination signal from outside was forwarded to the command, whatever `cause` says.
+    /// A termination signal from outside has reached the command, whatever `cause` says.
     pub(super) was_canceled: bool,
     /// The command was stopped by `--give-way`.
     pub(super) gave_way: bool,
@@ -87,7 +87,7 @@ pub(super) struct Supervisor<'a> {
     stop_signal: Option<Signal>,
     /// True if that signal was sent because of `--give-way`.
     gives_way: bool,
-    /// True if a termination signal from outside was forwarded.
+    /// True if a termination signal from outside was forwarded, or came from the command's terminal.
     is_canceled: bool,
     /// True if the watchdog, and not this process, signals the tree.
     is_stopped_by_watchdog: bool,
@@ -224,7 +224,7 @@ impl<'a> Supervisor<'a> {
             status: self.exit_status.unwrap_or(ExitStatus::from_raw(UNKNOWN_STATUS)),
             cause: self.cause,
             had_terminal,
-            was_signalled: self.stop_signal.is_some() && self.cause == ExitCause::ByItself,
+            was_signalled: self.is_told_to_stop() && self.cause == ExitCause::ByItself,
             was_canceled: self.is_canceled,
             gave_way: self.gives_way,
         }
@@ -239,7 +239,11 @@ impl<'a> Supervisor<'a> {
     /// Returns true if the command was told to stop or died of a signal.
     fn is_cut_off(&self) -> bool {
         let died_of_signal = self.exit_status.is_some_and(|status| status.signal().is_some());
-        self.stop_signal.is_some() || died_of_signal
+        self.is_told_to_stop() || died_of_signal
+    }
+
+    fn is_told_to_stop(&self) -> bool {
+        self.stop_signal.is_some() || self.is_canceled
     }
 
     /// Records a report of the watchdog, the process that is the command's parent and stops it when
@@ -256,6 +260,7 @@ impl<'a> Supervisor<'a> {
                     self.cause = ExitCause::Lost;
                 }
             }
+            WatchdogReport::Interrupted => self.is_canceled = true,
             WatchdogReport::Ended(status) => self.on_exit(ExitStatus::from_raw(status)),
             WatchdogReport::NoneLeft => self.is_tree_empty = true,
 
@@ -522,8 +527,10 @@ impl<'a> Supervisor<'a> {
         // SIGTSTP is Ctrl-Z. The other two signals mean that the command used the terminal from the
         // background.
         let mut needs_terminal = signal != Signal::TSTP;
-        let can_pass_terminal = needs_terminal && terminal.is_foreground();
-        if !can_pass_terminal {
+        // After the first of two reports, the command's group already has the terminal.
+        let command_group = self.setup.watchdog.pid;
+        let is_available = terminal.is_foreground() || terminal.is_foreground_group(command_group);
+        if !needs_terminal || !is_available {
             // A command that has the terminal gets it back when it resumes.
             needs_terminal |= self.return_terminal().await;
 
@@ -534,7 +541,6 @@ impl<'a> Supervisor<'a> {
         }
 
         // Resume the command. It runs in the process group that the watchdog leads.
-        let command_group = self.setup.watchdog.pid;
         if needs_terminal && let Some(terminal) = &self.setup.terminal {
             terminal.pass_to(command_group);
         }

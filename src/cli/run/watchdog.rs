@@ -5,7 +5,8 @@
 //! if `oarlock run` exits or fails to extend the deadline in time. On Linux, it adopts orphans so
 //! that none escapes.
 //!
-//! The watchdog leads the command's process group, which allows it to hand the terminal back.
+//! The watchdog leads the command's process group, which allows it to hand the terminal back. It
+//! also receives the signals that the terminal sends to that group, and reports them.
 
 use std::ffi::OsString;
 use std::io;
@@ -28,11 +29,14 @@ use crate::cli::run::watchdog_ipc::{
     Deadlines, IpcChannel, WatchdogCommand, WatchdogReport, connect_to_supervisor,
 };
 use crate::cli::run::{log_line, program};
+use crate::cli::signals::Signals;
 
 /// Interval at which SIGKILL is resent while processes remain.
 pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(250);
 /// The highest number of a standard signal.
 const SIGNAL_MAX: i32 = 31;
+/// The signals of Ctrl-C and Ctrl-\, and of a read or write from the background.
+const TERMINAL_SIGNALS: [Signal; 4] = [Signal::INT, Signal::QUIT, Signal::TTIN, Signal::TTOU];
 
 /// The state of the watchdog process that `oarlock run` starts as the parent of the user's command.
 /// It terminates the command and its descendants if `oarlock run` dies or stops extending the lease
@@ -44,6 +48,7 @@ struct Watchdog {
     supervisor_group: Option<Pid>,
     /// The command's stdin, held until the command starts.
     command_stdin: Option<OwnedFd>,
+    terminal_signals: Signals,
     tree: ProcessTree,
     command_pid: Option<Pid>,
     /// `None` while the command may run without a time limit, as with `--on-lost warn`.
@@ -93,6 +98,7 @@ pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
         supervisor,
         supervisor_group: getppid().and_then(|parent| platform().process_group(parent)),
         command_stdin: Some(stdin),
+        terminal_signals: Signals::register(&TERMINAL_SIGNALS),
         tree: ProcessTree::below(getpid(), getpid()),
         command_pid: None,
         deadlines: None,
@@ -129,6 +135,8 @@ impl Watchdog {
             },
             () = sleep_until_optional(stop_at), if !self.is_stopping => self.terminate_tree().await,
             () = sleep_until_optional(kill_at), if !self.is_tree_empty => self.kill_tree(),
+            // An interrupt must be reported before the exit that it causes.
+            signal = self.terminal_signals.next() => self.on_terminal_signal(signal).await,
             child = children.next() => match child {
                 Some((pid, status)) => self.on_child_event(pid, status).await,
                 None => return self.on_last_child_reaped().await,
@@ -216,6 +224,17 @@ impl Watchdog {
 
         if let Some(deadlines) = &mut self.deadlines {
             deadlines.kill_at = since_boot() + KILL_INTERVAL;
+        }
+    }
+
+    /// Reports a signal that the command's whole group has received. The command's status does not
+    /// show it if the command handles the signal, as `su` and `terraform` do.
+    async fn on_terminal_signal(&mut self, signal: Signal) {
+        if matches!(signal, Signal::TTIN | Signal::TTOU) {
+            self.supervisor.send(&WatchdogReport::Paused(signal.as_raw())).await;
+        } else if Terminal::open().is_some_and(|terminal| terminal.is_foreground()) {
+            // The keyboard signals only the foreground group.
+            self.supervisor.send(&WatchdogReport::Interrupted).await;
         }
     }
 

@@ -14,7 +14,6 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use oarlock_platform::platform;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -70,8 +69,11 @@ pub(super) enum WatchdogReport {
     Started(i32),
     /// The command could not be started. Contains the exit code and the error message.
     NotStarted(u8, String),
-    /// The command was suspended by this signal.
+    /// The command, or another process in its group, was suspended by this signal. One suspension can
+    /// be reported twice.
     Paused(i32),
+    /// The user has pressed Ctrl-C or Ctrl-\ while the command had the terminal.
+    Interrupted,
     TerminalReturned,
     /// The watchdog is sending SIGTERM to the command.
     Stopping,
@@ -124,7 +126,7 @@ impl WatchdogProcess {
 
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("run-guard").process_group(0).stdin(Stdio::from(OwnedFd::from(watchdog_end)));
-        platform().prepare_process_name(&mut command, WATCHDOG_NAME);
+        command.arg0(WATCHDOG_NAME);
         let pid = Pid::from_child(&command.spawn()?);
         Ok(Self { channel: IpcChannel::new(own_end)?, pid })
     }

@@ -26,6 +26,7 @@ mod prove;
 mod random_pipelines;
 pub(crate) mod run;
 mod run_process_tree;
+mod run_terminal;
 mod shared_cluster_operations;
 mod standby;
 mod terminal;

@@ -304,27 +304,6 @@ fn startup_errors_print_one_line_and_acquire_no_lock() {
 }
 
 #[test]
-fn command_can_read_from_terminal() {
-    let cluster = Cluster::shared();
-    let inner = format!(
-        "OARLOCK_ENDPOINTS={} {} run run/reads -- sh -c 'read line; echo got $line'; read line; echo then $line",
-        cluster.api(1),
-        env!("CARGO_BIN_EXE_oarlock")
-    );
-    // `script` gives its command a terminal.
-    let mut script = Command::new("script");
-    script.args(["-qec", &inner, "/dev/null"]).env("SHELL", "/bin/sh");
-    let mut script =
-        script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script runs");
-    let mut input = script.stdin.take().expect("stdin is piped");
-    input.write_all(b"one\ntwo\n").expect("the write succeeds");
-    let output = script.wait_with_output().expect("the process exits");
-    drop(input);
-    let shown = text(&output.stdout);
-    assert!(shown.contains("got one") && shown.contains("then two"), "{shown}");
-}
-
-#[test]
 fn service_signals_reach_only_the_command() {
     let cluster = Cluster::shared();
     let file = |name: &str| cluster.dir.path().join(name);

@@ -1,0 +1,59 @@
+//! Tests `oarlock run` with a command that uses the terminal.
+
+use std::io::Write as _;
+use std::process::{Child, Stdio};
+
+use crate::cli::run::{is_running, pid, text};
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::signals::with_default_signals;
+
+/// Runs a shell script with a terminal, which shows what is written to the child's standard input.
+fn start_in_terminal(cluster: &Cluster, shell_script: &str) -> Child {
+    let mut script = with_default_signals("script");
+    script.args(["-qec", shell_script, "/dev/null"]).env("SHELL", "/bin/sh");
+    script.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock")).env("OARLOCK_ENDPOINTS", cluster.api(1));
+    script.current_dir(cluster.dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    script.spawn().expect("script runs")
+}
+
+fn type_keys(terminal: &mut Child, keys: &str) {
+    let input = terminal.stdin.as_mut().expect("stdin is piped");
+    input.write_all(keys.as_bytes()).expect("the write succeeds");
+}
+
+/// Waits for the end of the script, and returns what the terminal has shown.
+fn final_screen(mut terminal: Child) -> String {
+    eventually("the script ends", || terminal.try_wait().expect("the process is polled"));
+    text(&terminal.wait_with_output().expect("the process exits").stdout)
+}
+
+#[test]
+fn command_can_read_from_terminal() {
+    let cluster = Cluster::shared();
+    // The second command is a wrapper like `su`, which is not suspended together with its child.
+    for wrapper in ["", r#"sh -c 'trap : TTIN; "$@"; true' -"#] {
+        let script = format!(
+            "$OARLOCK run run/reads -- {wrapper} sh -c 'read line; echo got $line'; \
+             read line; echo then $line"
+        );
+        let mut terminal = start_in_terminal(&cluster, &script);
+        type_keys(&mut terminal, "one\ntwo\n");
+        let shown = final_screen(terminal);
+        assert!(shown.contains("got one") && shown.contains("then two"), "{wrapper}: {shown}");
+    }
+}
+
+#[test]
+fn ctrl_c_after_prompt_stops_command_despite_exit_code_0() {
+    let cluster = Cluster::shared();
+    let command = "trap \"exit 0\" INT; read line; sleep 600 & echo $! > worker; wait";
+    let script = format!("$OARLOCK run run/interrupted --lock-delay 5m -- sh -c '{command}'");
+    let mut terminal = start_in_terminal(&cluster, &script);
+    type_keys(&mut terminal, "yes\n");
+    let worker = pid(&cluster.dir.path().join("worker"));
+
+    type_keys(&mut terminal, "\x03");
+    let shown = final_screen(terminal);
+    assert!(shown.contains("run/interrupted is in lock-delay"), "{shown}");
+    assert!(!is_running(&worker), "the command's child outlives the lock");
+}
