@@ -44,10 +44,14 @@ groups:
           summary: "{{ $labels.lock }} has been held for {{ $value | humanizeDuration }}"
           description: "`oarlock why LOCK` names the holder, and says how to free the lock."
       - alert: OarlockElectionHasNoLeader
-        # Nothing runs under a lock that is kept after a failure.
+        # Nothing runs under a lock that is kept after a failure. A failed or truncated scrape says
+        # nothing about a lock that it omits, and has the next alert.
         expr: >-
           oarlock_expected_leader unless on (cluster, namespace, lock)
           (oarlock_lock_held == 1 unless oarlock_lock_kept == 1)
+          unless ((oarlock_expected_leader unless on (cluster, namespace, lock) oarlock_lock_held)
+          and on (cluster, namespace) (oarlock_lock_metrics_truncated == 1
+          or max by (cluster, namespace, job) (up{job=~"oarlock-locks.*"}) == 0))
         for: 2m
         labels: {severity: page}
         annotations:

@@ -48,6 +48,20 @@ tests:
           - {labels: '{alertname="OarlockElectionHasNoLeader",lock="kept"}', value: 1}
           - {labels: '{alertname="OarlockElectionHasNoLeader",lock="unknown"}', value: 1}
 
+  - name: a failed or truncated scrape does not show that an election lacks a leader
+    interval: 1m
+    input_series:
+      - {series: 'oarlock_expected_leader{lock="omitted",cluster="down"}', values: 1x9}
+      - {series: 'up{job="oarlock-locks",cluster="down"}', values: 0+0x9}
+      - {series: 'oarlock_expected_leader{lock="omitted",cluster="full"}', values: 1x9}
+      - {series: 'oarlock_expected_leader{lock="free",cluster="full"}', values: 1x9}
+      - {series: 'oarlock_lock_held{lock="free",cluster="full"}', values: 0+0x9}
+      - {series: 'oarlock_lock_metrics_truncated{job="oarlock-locks",cluster="full"}', values: 1x9}
+    promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="OarlockElectionHasNoLeader",alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{lock="free"}', value: 1}]
+
   - name: metrics are incomplete if a job is truncated, down or missing, but not if one node is down
     interval: 1m
     input_series:
