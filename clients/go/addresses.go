@@ -23,12 +23,10 @@ type route struct {
 	mutex sync.Mutex
 	// identity has the credentials that the transports use.
 	identity *identity
-	// transports is nil before the first request, and after its connections were discarded.
+	// transports is nil before the first request.
 	transports *transports
 	// failed lists the addresses that failed, oldest failure first.
 	failed []string
-	// hasSeveral is true if the host name resolves to more than one address.
-	hasSeveral bool
 }
 
 // transports has the Go client's HTTP connection pools for one cluster endpoint.
@@ -45,21 +43,20 @@ func (r *route) current(as *identity, discardsPool bool) *transports {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	if r.identity != as || r.transports == nil || discardsPool {
-		r.retire()
+		// The busy connections of the old transports are closed after their response.
+		r.closeIdle()
 		r.identity = as
 		r.transports = &transports{r.newTransport(as, true), r.newTransport(as, true), r.newTransport(as, false)}
 	}
 	return r.transports
 }
 
-// retire closes the idle connections, and the busy ones after their response. The next request
-// dials. The caller must hold the mutex.
-func (r *route) retire() {
-	if old := r.transports; old != nil {
-		r.transports = nil
+// closeIdle closes the idle connections. The caller must hold the mutex.
+func (r *route) closeIdle() {
+	if r.transports != nil {
 		// Closing a TLS connection writes an alert, which can block on a dead connection.
-		go old.calls.CloseIdleConnections()
-		go old.streams.CloseIdleConnections()
+		go r.transports.calls.CloseIdleConnections()
+		go r.transports.streams.CloseIdleConnections()
 	}
 }
 
@@ -67,7 +64,6 @@ func (r *route) retire() {
 func (r *route) inOrder(found []string) []string {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
-	r.hasSeveral = len(found) > 1
 	var failed []string
 	ranks := map[string]int{}
 	for _, address := range r.failed {
@@ -83,10 +79,10 @@ func (r *route) inOrder(found []string) []string {
 
 // avoid records a failure, so that later requests prefer another address of the host name.
 //
-// isBroken means that the connection timed out or broke. A load balancer or NAT that has forgotten
-// one connection has usually forgotten all, and each would cost a retry its full timeout. So all
-// pooled connections are discarded, even if the host name has only one address.
-func (r *route) avoid(address string, isBroken bool) {
+// It also closes the idle connections. They may lead to the same node, and a load balancer or NAT
+// that has forgotten one connection has usually forgotten all. Busy connections stay in the pool:
+// otherwise, a node that sheds a few requests would get a new connection for each of the others.
+func (r *route) avoid(address string) {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	failed := []string{}
@@ -96,9 +92,7 @@ func (r *route) avoid(address string, isBroken bool) {
 		}
 	}
 	r.failed = append(failed, address)
-	if isBroken || r.hasSeveral {
-		r.retire()
-	}
+	r.closeIdle()
 }
 
 // newTransport returns a transport that either pools its connections or dials for each request.

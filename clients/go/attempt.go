@@ -55,8 +55,8 @@ type request struct {
 	isLeaseRenewal bool
 	// class selects the connection budget.
 	class requestClass
-	// needsNewConnection is true if the request is not retried, so a dead pooled connection would
-	// fail it. atMostOnce implies it.
+	// needsNewConnection is true if the request never uses a pooled connection. A dead one would
+	// fail a request that is not retried, so atMostOnce implies it.
 	needsNewConnection bool
 	// sends counts how many times the request was sent, across all nodes.
 	sends atomic.Int32
@@ -95,8 +95,8 @@ type attemptError struct {
 	notApplied bool
 	// certRejected is true if the node rejected the client certificate.
 	certRejected bool
-	// isBroken is true if the connection timed out or broke.
-	isBroken bool
+	// isCanceled is true if the caller ended an open stream, which is no failure of the node.
+	isCanceled bool
 	// isOutOfDescriptors is true if this process could not open a socket.
 	isOutOfDescriptors bool
 }
@@ -109,6 +109,8 @@ type attempt struct {
 	request  *request
 	endpoint string
 	backoff  time.Duration
+	// bypassesPool sends the request on a new connection, and leaves the pooled ones to other calls.
+	bypassesPool bool
 	// discardsPool replaces the pooled connections to the endpoint with a new one.
 	discardsPool bool
 	// ctx is done when a hedged attempt has finished or was canceled.
@@ -194,8 +196,8 @@ func (t *attempt) finish(reply *reply, err error) {
 		t.isLastAmbiguous.Store(false)
 	}
 	var failure *attemptError
-	if errors.As(err, &failure) {
-		t.nodes.avoid(t, failure.isBroken)
+	if errors.As(err, &failure) && !failure.isCanceled {
+		t.nodes.avoid(t)
 	}
 	if t.hasResponse.Load() || failure != nil && failure.isOutOfDescriptors {
 		t.nodes.isOutOfDescriptors.Store(!t.hasResponse.Load())
@@ -270,7 +272,7 @@ func (t *attempt) transmit(request *http.Request) (*http.Response, error) {
 	transports := route.current(t.identity, t.discardsPool)
 	transport := transports.calls
 	switch {
-	case t.request.atMostOnce || t.request.needsNewConnection:
+	case t.request.atMostOnce || t.request.needsNewConnection || t.bypassesPool:
 		transport = transports.fresh
 	case request.Header.Get("Accept") == eventStreamType:
 		transport = transports.streams
@@ -314,7 +316,7 @@ func (t *attempt) readResponse(response *http.Response) (*reply, error) {
 		err = fmt.Errorf("response exceeds %d bytes", responseBytesMax)
 	}
 	if err != nil {
-		return nil, &attemptError{why: fmt.Sprintf("%s: %v", t.endpoint, err), isBroken: true}
+		return nil, &attemptError{why: fmt.Sprintf("%s: %v", t.endpoint, err)}
 	}
 	return t.parse(response.StatusCode, body)
 }
@@ -405,11 +407,11 @@ func (t *attempt) classify(err error) error {
 		}
 	}
 	var record tls.RecordHeaderError
-	failure := &attemptError{isBroken: true}
+	failure := &attemptError{}
 	switch {
 	case isOutOfDescriptors(err) || strings.Contains(text, "too many open files"):
 		// The resolver reports only the message.
-		failure.isOutOfDescriptors, failure.isBroken = true, false
+		failure.isOutOfDescriptors = true
 	case text == http.StatusText(http.StatusProxyAuthRequired) || text == http.StatusText(http.StatusUnauthorized):
 		// This is how the transport reports the response to CONNECT. Some proxies, such as
 		// tinyproxy, respond with 401 to a wrong password.

@@ -70,7 +70,15 @@ func TestCallThatTimesOutDiscardsThePool(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	client.nodes.hedgeDelay = testTimeout
+	dialed := make(chan net.Conn, 16)
+	transport := client.nodes.routes[node.endpoint].current(client.nodes.credentials.get(), false).calls
+	transport.DialContext = func(_ context.Context, network, address string) (net.Conn, error) {
+		connection, err := net.Dial(network, address)
+		dialed <- connection
+		return connection, err
+	}
 	fillPool(t, client, node, 4)
+	pooled := []net.Conn{<-dialed, <-dialed, <-dialed, <-dialed}
 	limited, cancel := context.WithCancel(ctx)
 	go func() {
 		eventually(t, "the request has arrived", func() bool { return len(node.requests("GET", "/dead")) > 0 })
@@ -79,11 +87,14 @@ func TestCallThatTimesOutDiscardsThePool(t *testing.T) {
 	if _, err := client.Inspect(limited, "dead"); err == nil {
 		t.Fatal("a dead connection responded")
 	}
-	route := client.nodes.routes[node.endpoint]
 	eventually(t, "the pool is discarded", func() bool {
-		route.mutex.Lock()
-		defer route.mutex.Unlock()
-		return route.transports == nil
+		for _, connection := range pooled {
+			// This fails only for a closed connection.
+			if connection.SetWriteDeadline(time.Time{}) == nil {
+				return false
+			}
+		}
+		return true
 	})
 }
 

@@ -82,8 +82,8 @@ func (s *eventStream) next() (kind string, data []byte, err error) {
 		err = io.EOF
 	}
 	return "", nil, &attemptError{
-		why:      fmt.Sprintf("%s: event stream was interrupted: %v", s.attempt.endpoint, err),
-		isBroken: s.ctx.Err() == nil,
+		why:        fmt.Sprintf("%s: event stream was interrupted: %v", s.attempt.endpoint, err),
+		isCanceled: s.ctx.Err() != nil,
 	}
 }
 

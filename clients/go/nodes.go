@@ -21,6 +21,10 @@ import (
 //	not applied   try the next node; return ErrUnreachable at the deadline
 //	ambiguous     try the next node; return ErrUnknown at the deadline
 //
+// A retry at the same endpoint never reuses a connection. A load balancer sends new connections only
+// to ready nodes, but keeps those to a node that is cut off from its peers, and that node responds
+// with 503 for as long as the fault lasts. The backoff limits the rate of these new connections.
+//
 // If every node rejects the client certificate, the call fails early, since retries cannot help.
 //
 // The delays between attempts grow, except for a lease renewal. It must succeed soon after an outage
@@ -100,11 +104,11 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 }
 
 // avoid makes later calls start at another node, and later attempts use another address.
-func (n *nodes) avoid(failed *attempt, isBroken bool) {
+func (n *nodes) avoid(failed *attempt) {
 	// An attempt that was hedged fails again when it is canceled. That must not discard the
 	// connection on which a later attempt has succeeded.
 	if address, ok := failed.address.Load().(string); ok && !failed.isAvoided.Swap(true) {
-		n.routes[failed.endpoint].avoid(address, isBroken)
+		n.routes[failed.endpoint].avoid(address)
 	}
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
@@ -204,7 +208,7 @@ func (s *retryState) follow(
 				continue
 			}
 			s.nodes.quorumHint.recordSilence(newest)
-			s.nodes.avoid(newest, true)
+			s.nodes.avoid(newest)
 			if !s.request.isLeaseRenewal {
 				*hedgeDelay = longer(*hedgeDelay)
 			}
@@ -263,7 +267,7 @@ func (s *retryState) isTooLate(backoff time.Duration) bool {
 // next creates the next attempt. Each new round through the nodes starts with a backoff.
 func (s *retryState) next() *attempt {
 	round, index := len(s.attempts)/len(s.endpoints), len(s.attempts)%len(s.endpoints)
-	next := &attempt{nodes: s.nodes, request: s.request, endpoint: s.endpoints[index]}
+	next := &attempt{nodes: s.nodes, request: s.request, endpoint: s.endpoints[index], bypassesPool: round > 0}
 	if round > 0 && index == 0 {
 		backoff := backoffMax
 		if round < 5 {
@@ -280,7 +284,8 @@ func (s *retryState) next() *attempt {
 
 // paceRenewal adapts the next attempt of a lease renewal to the steady pace of one hedging delay.
 func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
-	next.discardsPool = len(s.attempts) > 1
+	// The new connection of a retry is pooled, so that the next renewal goes to the node that works.
+	next.bypassesPool, next.discardsPool = false, len(s.attempts) > 1
 	if next.endpoint == s.endpoints[0] {
 		// Only a round in which all nodes have failed quickly is followed by a pause.
 		next.backoff = maxDuration(jitter(pace, 0.5)-time.Since(s.roundStartsAt), 0)

@@ -128,7 +128,7 @@ func (p *plainWait) replace(ctx context.Context, t *attempt) (*reply, error) {
 	case <-done:
 		return found, err
 	case <-retry.C:
-		return nil, &attemptError{why: t.endpoint + ": timed out waiting for a response", isBroken: true}
+		return nil, &attemptError{why: t.endpoint + ": timed out waiting for a response"}
 	}
 }
 

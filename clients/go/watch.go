@@ -224,6 +224,8 @@ func (w *Watcher) open() error {
 		query.Set("from_revision", strconv.FormatUint(*w.from, 10))
 	}
 	request := newRequest(http.MethodGet, "/v1/watch?"+query.Encode(), "revision", nil)
+	// A pooled connection may lead to the node that has ended the previous stream.
+	request.needsNewConnection = true
 	stream, err := w.client.nodes.subscribe(w.ctx, request, w.client.timeout)
 	var rejection *Refused
 	switch {

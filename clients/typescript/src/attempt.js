@@ -99,8 +99,8 @@ class Attempt {
   sends = 0;
   /** Whether the node sent a response, with any status. */
   hasResponse = false;
-  /** Whether a response was read to its end, which shows that the connection works. */
-  isComplete = false;
+  /** Whether the call has tried this endpoint before, so that it needs a new connection. */
+  isRetry = false;
   /** The IP address of the node, once the host name is resolved. */
   address = "";
   /** @type {Reply | undefined} */
@@ -341,7 +341,6 @@ class Attempt {
    * @returns {Promise<Reply>}
    */
   #waitWithoutStream(plainWait) {
-    this.isComplete = false;
     plainWait.close();
     return new Promise((resolve, reject) => {
       const why = `${this.endpoint.text}: timed out waiting for a response`;
@@ -360,6 +359,11 @@ class Attempt {
    * @param {string} accept
    */
   async #send(accept) {
+    if (this.isRetry) {
+      // A connection to the failed node may have entered the pool since the failure, as that of a
+      // drained stream does.
+      this.#connections.discardIdle(this.endpoint);
+    }
     try {
       const { isAtMostOnce, isStream, isFresh } = this.#request;
       return await this.#sendOver(accept, Boolean(isAtMostOnce || isStream || isFresh));
@@ -432,7 +436,6 @@ class Attempt {
    * @returns {Reply}
    */
   #parse({ statusCode: status = 0 }, text, sentAt) {
-    this.isComplete = true;
     // An error response may quote the request.
     const body = status >= 300 ? maskJwts(text) : text;
     const data = parsed(body);

@@ -98,8 +98,6 @@ class Addresses {
    * @type {string[]}
    */
   #failed = [];
-  /** Whether the host name resolves to more than one address. */
-  areSeveral = false;
 
   /**
    * Sorts resolved addresses into the order in which to try them.
@@ -107,7 +105,6 @@ class Addresses {
    */
   inOrder(found) {
     const known = new Set(found.map(({ address }) => address));
-    this.areSeveral = known.size > 1;
     this.#failed = this.#failed.filter((address) => known.has(address));
     const rank = (/** @type {{ address: string }} */ one) => this.#failed.indexOf(one.address);
     return [...found].sort((one, other) => rank(one) - rank(other));
@@ -254,10 +251,11 @@ class Connections {
   }
 
   /**
-   * Closes the idle connections of an endpoint after one of its connections broke or timed out.
+   * Closes the idle connections of an endpoint after a failure.
    *
-   * A load balancer or NAT can drop all connections without a reset. Each retry would then take the
-   * next dead connection from the pool, although a new connection would work.
+   * They may lead to the failed node, and a load balancer or NAT that has dropped one connection
+   * has usually dropped all. Busy connections stay in the pool: otherwise, a node that sheds a few
+   * requests would get a new connection for each of the others.
    * @param {Endpoint} endpoint
    */
   discardIdle(endpoint) {
@@ -270,12 +268,8 @@ class Connections {
    * @param {string} address
    */
   avoid(endpoint, address) {
-    const known = this.#known.get(endpoint);
-    known?.avoid(address);
-    // Only a new connection can choose its address.
-    if (known?.areSeveral) {
-      this.discardIdle(endpoint);
-    }
+    this.#known.get(endpoint)?.avoid(address);
+    this.discardIdle(endpoint);
   }
 
   /**

@@ -11,6 +11,10 @@
 //     not applied   try the next node; throw `Unreachable` at the deadline
 //     ambiguous     try the next node; throw `UnknownOutcome` at the deadline
 //
+// A retry at the same endpoint never reuses a connection. A load balancer sends new connections only
+// to ready nodes, but keeps those to a node that is cut off from its peers, and that node responds
+// with 503 for as long as the fault lasts. The backoff limits the rate of these new connections.
+//
 // If every node rejects the client certificate, the call fails early, since retries cannot help.
 //
 // The hedging delay and the backoff grow, to spare a slow cluster. A renewal is the exception, because
@@ -302,10 +306,12 @@ class Nodes {
           address = found;
         });
       } catch (error) {
-        if (error instanceof AttemptError && error.isForeign) {
+        // A node that rejects the upgrade may still serve the individual requests, which then need
+        // the pooled connections.
+        if (!(error instanceof AttemptError)) {
+          this.avoid({ endpoint, address });
+        } else if (error.isForeign) {
           unsupported += 1;
-        } else {
-          this.avoid({ endpoint, address, isComplete: error instanceof AttemptError });
         }
       }
     }
@@ -396,12 +402,9 @@ class Nodes {
 
   /**
    * Makes later calls start at another node, and later attempts use another address.
-   * @param {{ endpoint: Endpoint, address: string, isComplete: boolean }} failed
+   * @param {{ endpoint: Endpoint, address: string }} failed
    */
-  avoid({ endpoint, address, isComplete }) {
-    if (!isComplete) {
-      this.#connections.discardIdle(endpoint);
-    }
+  avoid({ endpoint, address }) {
     if (this.#endpoints[this.#first] === endpoint) {
       this.#first = (this.#first + 1) % this.#endpoints.length;
     }
@@ -530,6 +533,7 @@ class RetryState {
     const endpoint = /** @type {Endpoint} */ (this.#endpoints[index]);
     const gate = { givenUp: this.#caller.givenUp, isClosed: () => this.#isGivenUp };
     const attempt = this.#nodes.attempt(this.#request, endpoint, backoff, this.#isBackground, gate);
+    attempt.isRetry = round > 0;
     this.#attempts.push(attempt);
     return attempt;
   }

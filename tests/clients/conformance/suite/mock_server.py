@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ class Request:
     body: dict[str, Any]
     #: The time of its arrival, in milliseconds since boot.
     at: int
+    #: The number of its connection. The server numbers connections in the order in which it accepts them.
+    connection: int
 
     @property
     def token(self) -> str:
@@ -52,15 +55,18 @@ class Response:
     content_type: str = JSON
     #: Whether the server closes the connection afterwards.
     closes: bool = False
+    #: Whether an event stream has its last chunk, after which the client can reuse the connection.
+    ends_stream: bool = False
 
     def encode(self) -> bytes:
-        """Returns the bytes to send. An event stream has no last chunk, so it stays open."""
+        """Returns the bytes to send. An event stream stays open, unless `ends_stream` is set."""
         if not self.status:
             return b""
         body = (self.body if isinstance(self.body, str) else json.dumps(self.body)).encode()
         head = f"HTTP/1.1 {self.status} Scripted\r\nContent-Type: {self.content_type}\r\n".encode()
         if self.content_type == STREAM:
-            return head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n" % (len(body), body)
+            last_chunk = b"0\r\n\r\n" if self.ends_stream else b""
+            return head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n%s" % (len(body), body, last_chunk)
         return head + b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
 
 
@@ -122,6 +128,7 @@ class MockServer:
         self.endpoint = ""
         self.requests: list[Request] = []
         self._streams: list[asyncio.StreamWriter] = []
+        self._connection_numbers = itertools.count()
 
     @property
     def acquires(self) -> list[Request]:
@@ -139,10 +146,11 @@ class MockServer:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Responds to the requests of one connection."""
+        connection = next(self._connection_numbers)
         # Nothing awaits this task, so asyncio would log its cancellation.
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.CancelledError):
             while True:
-                request = await _read_request(reader)
+                request = await _read_request(reader, connection)
                 self.requests.append(request)
                 response = self.handler(request)
                 if response.content_type == STREAM:
@@ -153,12 +161,12 @@ class MockServer:
                     return
 
 
-async def _read_request(reader: asyncio.StreamReader) -> Request:
+async def _read_request(reader: asyncio.StreamReader, connection: int) -> Request:
     first_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().splitlines()
     method, path, _ = first_line.split()
     headers = {name.lower(): value.strip() for name, value in (line.split(":", 1) for line in lines)}
     body = await reader.readexactly(int(headers.get("content-length", 0)))
-    return Request(method, path, headers, json.loads(body or "{}"), now())
+    return Request(method, path, headers, json.loads(body or "{}"), now(), connection)
 
 
 @contextlib.asynccontextmanager

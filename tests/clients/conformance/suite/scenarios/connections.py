@@ -1,13 +1,15 @@
-"""Connection pools: connections that die silently, and more waiters than file descriptors."""
+"""Connection pools: connections that die silently or lead to a failed node, and more waiters than descriptors."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+from dataclasses import replace
 
 from ..client import Client, Lock, LockOptions
-from ..context import LONG, Context, scenario
-from ..failure import TimingError
+from ..context import LONG, MOCK, WITH_CALLS, Context, scenario
+from ..failure import TimingError, expect
+from ..mock_server import STREAM, Handler, Request, Response, event_stream, healthy, problem, scripted
 
 LONG_WAIT = LockOptions(LONG, wait=600)
 #: The number of concurrent calls that fill a connection pool, and the delay of their responses in
@@ -66,6 +68,53 @@ async def dropped(context: Context) -> None:
     await first.release()
     await second.held()
     await second.release()
+
+
+def _fails_once(failure: Response) -> Handler:
+    """Returns a handler that sends `failure` to the first request of the matching kind: a stream, or a plain one."""
+    fail = scripted(failure)
+
+    def respond(request: Request) -> Response:
+        if request.is_stream == (failure.content_type == STREAM):
+            return fail(request)
+        # A client may try a plain request before it waits.
+        return problem("lock-held", 409) if request.is_acquire else healthy(request)
+
+    return respond
+
+
+def _share_connection(attempts: list[Request]) -> bool:
+    """Returns whether a request and its retry arrived on the same connection."""
+    return attempts[0].connection == attempts[1].connection
+
+
+@scenario("one address: a retry does not reuse the connection to a failed node", MOCK, languages=WITH_CALLS)
+async def failed_node(context: Context) -> None:
+    # A load balancer sends new connections to ready nodes, but keeps those to a node that is cut off from
+    # its peers. That node's responses are complete, so nothing is wrong with the connection itself.
+    no_leader = problem("no-leader", 503)
+    end_of_wait = replace(event_stream("refused", no_leader.body), ends_stream=True)
+    end_of_watch = Response(200, "id: 6\n\nevent: end\ndata: {}\n\n", STREAM, ends_stream=True)
+    is_reused = {}
+
+    client, node = await context.mock_client(_fails_once(no_leader))
+    expect("the result of the acquire", (await client.lock_and_release("a")).outcome, "held")
+    is_reused["acquire"] = _share_connection(node.acquires)
+
+    client, node = await context.mock_client(_fails_once(end_of_wait))
+    expect("the result of the wait", (await client.lock_and_release("a", LONG_WAIT)).outcome, "held")
+    is_reused["wait"] = _share_connection([request for request in node.acquires if request.is_stream])
+
+    client, node = await context.mock_client(_fails_once(end_of_watch))
+    expect("the result of the watch", (await client.call("watch", "a")).outcome, "returned 7")
+    is_reused["watch"] = _share_connection(node.requests)
+
+    expect("the calls whose retry reused the connection", [call for call in is_reused if is_reused[call]], [])
+
+    # A node that limits the request rate has not failed, and new connections would add to its load.
+    client, node = await context.mock_client(_fails_once(problem("quota-exceeded", 429, retry_after_ms=1)))
+    expect("the result of the limited acquire", (await client.lock_and_release("a")).outcome, "held")
+    expect("whether its retry reused the connection", _share_connection(node.acquires), True)
 
 
 @scenario("many waiters, few descriptors", on_command=False)
