@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
@@ -166,6 +167,8 @@ async def jwt_key_pending(context: Context) -> None:
     async with trusted_issuer(_cluster(context)) as issuer:
         issuer.are_keys_down = True
         await issuer.rotate()
+        # A node waits for the key only if the JWT is newer than its last fetch, but the issuer backdates JWTs.
+        issuer.job_claims["iat"] = int(time.time())
         client = await context.job_client(issuer.job_variables())
         lock = client.lock(context.name(), options=LockOptions(LONG, wait=600))
         await issuer.failed_fetch.wait()
