@@ -288,9 +288,8 @@ fn spawn_service_tasks(
     let task_service = Arc::clone(service);
     // This detects the credential changes that arrive with a snapshot instead of a log entry.
     tasks.spawn(async move { task_service.watch_credentials().await });
-    let pauses = Arc::clone(&service.pauses);
-    // This detects pauses of the whole process.
-    tasks.spawn(async move { pauses.watch().await });
+    let task_service = Arc::clone(service);
+    tasks.spawn(async move { task_service.watch_pauses().await });
 }
 
 /// Spawns the tasks that announce this node's addresses to the leader, and that stop the node if an

@@ -143,7 +143,7 @@ pub struct Service {
     pub queue_positions: Arc<QueuePositions>,
     call_listener: OnceLock<CallListener>,
     shutdown: watch::Sender<ShutdownPhase>,
-    /// Detects pauses of this process. The node must run [`ProcessPauseDetector::watch`].
+    /// Detects pauses of this process. The node must run [`Service::watch_pauses`].
     pub pauses: Arc<ProcessPauseDetector>,
     /// Runs expensive client work.
     pub work: WorkPool,

@@ -3,9 +3,11 @@
 //! A protocol creates one context per client request and passes it with each service call that the
 //! request needs. `gateway::forwarding::cancellation` describes the effects of a cancellation.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use oarlock_core::ids::Token;
 
 use crate::access::caller::Caller;
 use crate::rpc::messages::REQUEST_DEADLINE;
@@ -62,6 +64,11 @@ impl RequestContext {
         self.cancellation.as_ref().is_some_and(Cancellation::is_cancelled)
     }
 
+    /// Returns the fencing token of [`Cancellation::cancel_after`], if the client has disconnected.
+    pub(crate) fn token_at_disconnect(&self) -> Option<Token> {
+        self.cancellation.as_ref()?.0.token_at_disconnect.get().copied()
+    }
+
     pub(crate) fn cancellation(&self) -> Option<&Cancellation> {
         self.cancellation.as_ref()
     }
@@ -101,12 +108,19 @@ pub struct Cancellation(Arc<CancellationFlags>);
 struct CancellationFlags {
     is_cancelled: AtomicBool,
     has_possible_grant: AtomicBool,
+    token_at_disconnect: OnceLock<Token>,
 }
 
 impl Cancellation {
     /// Cancels the client's requests. This cannot be undone.
     pub fn cancel(&self) {
         self.0.is_cancelled.store(true, Ordering::Release);
+    }
+
+    /// Like [`Self::cancel`]. The grants up to `token` are known to be older than the disconnect.
+    pub fn cancel_after(&self, token: Token) {
+        self.0.token_at_disconnect.get_or_init(|| token);
+        self.cancel();
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {

@@ -162,7 +162,7 @@ impl Client {
 
     /// Cancels all requests of this client, which will read no more responses.
     pub(crate) fn cancel(&self) {
-        self.0.cancellation.cancel();
+        self.0.cancellation.cancel_after(self.0.pauses.observed_token());
     }
 
     /// Records that the connection broke before the client read its last responses. If one of them

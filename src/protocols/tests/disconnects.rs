@@ -98,16 +98,11 @@ const STOPS: &[&str] = &[
     "redis DEL key; DEL list",
     r#"redis EVAL "return redis.call('del', KEYS[1])" 1 key"#,
     r#"redis EVAL "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end" 1 key 1 9000"#,
-    // A client may use one value for all its acquires.
-    "redis DELEX key IFEQ 1", "redis DELIFEQ key 1", "redis SET free 2 NX; DELIFEQ key 1",
-    r#"redis EVAL "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end" 1 key 1"#,
-    // The same script, which another node has loaded. Each connection here has its own cache.
-    "redis EVALSHA 5f8576351614c8470b2702d9cad0dc1b8e8c69cb 1 key 1",
     r#"redis SCRIPT LOAD "return 1""#,
     "redis FLUSHDB", "redis FLUSHALL",
 ];
 
-/// Writes that only end or renew what their client has named by an id or a token.
+/// Writes that only end or renew what their client has named by an id, a token or a value.
 #[rustfmt::skip]
 const CONTINUES: &[&str] = &[
     "POST /v1/leases/$LEASE/renew",
@@ -137,6 +132,13 @@ const CONTINUES: &[&str] = &[
     "GET /api/v1alpha1/unlock/$TRACKER",
     // Over HTTP/2, a client that cancels its stream also cancels this request.
     "POST /tracker.lock.v1alpha1.LockService/UnLock $TRACKER",
+
+    "redis DELEX key IFEQ 1",
+    "redis DELIFEQ key 1",
+    "redis SET free 2 NX; DELIFEQ key 1",
+    r#"redis EVAL "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end" 1 key 1"#,
+    // The same script, which another node has loaded. Each connection here has its own cache.
+    "redis EVALSHA 5f8576351614c8470b2702d9cad0dc1b8e8c69cb 1 key 1",
 ];
 
 /// The HTTP requests that change nothing in the cluster.

@@ -50,7 +50,7 @@ impl DisconnectPolicy {
 
         match op.precondition {
             // A value names no grant. Spring Integration uses one for all acquires of a process, so
-            // its late release would end its next lock.
+            // its late release would end its next lock. See `gateway/kv/abandoned_releases`.
             Precondition::Is(_)
             | Precondition::IsNot(_)
             | Precondition::Anything

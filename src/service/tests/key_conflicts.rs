@@ -241,3 +241,30 @@ async fn racers_whose_gateway_hangs_delay_winner_by_one_timeout() {
     assert!(take_units(&service, 1, Duration::ZERO).await);
     assert!(started.elapsed() < Duration::from_millis(400), "{:?}", started.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn writer_that_disconnects_after_conflict_frees_its_latch() {
+    let (node, service) = leader();
+    node.delay_commits(Duration::from_millis(10));
+    let cancellation = crate::request::Cancellation::default();
+    let context = RequestContext::default().until(&cancellation);
+    let owner = Owner::new("gone").expect("the owner is valid");
+    let put = service.put_payload(owner, Payload::new(b"1").expect("the payload is valid"));
+
+    // The first run conflicts with the other writer, and the client disconnects during the second.
+    let run = |keys: Arc<KeySnapshot>| {
+        if keys.views[&key("hot")] != KeyView::Free {
+            cancellation.cancel();
+        }
+        let by_name = [(key("hot"), put.clone())].into();
+        std::future::ready(Ok(TxnDecision::Done((), WriteSet { by_name, ..WriteSet::default() })))
+    };
+    let hot = key("hot");
+    let abandoned = service.compute(&context, [key("hot")].into(), run);
+    let ((), result) = tokio::join!(biased; replace(&service, &hot, 30_000), abandoned);
+    assert!(matches!(result, Err(ServiceError::NoLeader)), "the abandoned write must stop");
+
+    let started = Instant::now();
+    replace(&service, &hot, 30_000).await;
+    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+}

@@ -95,7 +95,7 @@ async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
         acquires.chain(for_both_parsers(inspect).map(|inspect| (inspect, "HTTP/1.1 200 ")))
     {
         let node = Node::new();
-        let mut watch = Box::pin(node.service.pauses.watch());
+        let mut watch = Box::pin(node.service.watch_pauses());
         assert!(watch.as_mut().now_or_never().is_none(), "the watch is still pending");
         // Even this pause outlasts the timeout of some clients.
         sleep(Duration::from_millis(300)).await;
@@ -117,7 +117,7 @@ async fn cancelled_http2_request_after_process_pause_gets_no_lock() {
         let (mut client, connection) =
             handshake(TokioExecutor::new(), io).await.expect("the handshake succeeds");
         tokio::spawn(connection);
-        let mut watch = Box::pin(node.service.pauses.watch());
+        let mut watch = Box::pin(node.service.watch_pauses());
         assert!(watch.as_mut().now_or_never().is_none(), "the watch is still pending");
         sleep(Duration::from_secs(1)).await;
         let take =

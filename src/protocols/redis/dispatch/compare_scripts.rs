@@ -3,6 +3,9 @@
 //! Such a script is replaced by one conditional write. This avoids both Lua and the preceding read,
 //! and lets the write be batched with neighboring commands. If the condition fails, nothing has
 //! changed, and the script runs normally to produce its reply.
+//!
+//! The write also shows the service that the client has named its lock by value, so such a release
+//! continues after a disconnect. A script that runs in Lua does not.
 
 use bytes::Bytes;
 use oarlock_core::command::{Mutation, Precondition};

@@ -91,6 +91,25 @@ async fn disconnected_owner_releases_only_its_own_lock() {
     }
 }
 
+/// Spring Integration uses one value for all acquires of a process.
+#[tokio::test(start_paused = true)]
+async fn abandoned_release_spares_next_grant_with_same_value() {
+    let node = node();
+    let mut retry = node.connect();
+    retry.assert_replies("set k a nx\r\n", "+OK\r\n").await;
+
+    // The first copy waits at a node that has stalled, behind the commands of the retry.
+    node.solo.delay_commits(Duration::from_millis(300));
+    let mut abandoned = node.connect();
+    abandoned.send(b"incr slow\r\ndelex k ifeq a\r\n").await;
+    sleep(Duration::from_millis(100)).await;
+    drop(abandoned);
+    retry.assert_replies("delex k ifeq a\r\nset k a nx\r\n", ":1\r\n+OK\r\n").await;
+
+    sleep(Duration::from_secs(2)).await;
+    retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn pipeline_without_leader_fails_before_client_timeout() {
     let node = node();

@@ -146,6 +146,11 @@ impl Service {
         }
     }
 
+    /// Detects pauses of the whole process. Never returns.
+    pub async fn watch_pauses(&self) {
+        self.pauses.watch(|| self.replicator.with_machine(Machine::token_ceiling)).await;
+    }
+
     /// Whether this node has had no contact with a quorum for longer than a failover takes.
     pub(crate) fn has_lost_quorum(&self) -> bool {
         self.replicator.staleness().is_some_and(|age| age > READY_STALENESS_MAX)

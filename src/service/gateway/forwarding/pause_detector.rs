@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use oarlock_core::ids::Token;
 use oarlock_core::time::ms;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
@@ -45,13 +46,16 @@ pub struct ProcessPauseDetector {
     short_ends_at_ms: AtomicU64,
     long_ends_at_ms: AtomicU64,
     recent_pauses: RecentEvents,
+    observed_token: AtomicU64,
 }
 
 impl ProcessPauseDetector {
-    /// Reads the clock at short intervals, until the future is dropped.
-    pub async fn watch(&self) {
+    /// Reads the clock at short intervals, until the future is dropped. `latest_token` returns the
+    /// fencing token of the latest grant that this node has applied.
+    pub(crate) async fn watch(&self, latest_token: impl Fn() -> Token) {
         loop {
             self.tick();
+            self.observe_token(latest_token());
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -74,6 +78,19 @@ impl ProcessPauseDetector {
 
     fn is_tick_overdue(&self, kind: &PauseKind, now_ms: u64) -> bool {
         now_ms > self.last_tick_ms.load(Relaxed) + ms(kind.gap_min)
+    }
+
+    /// Records that a fencing token has been granted, unless the node is catching up. A client may
+    /// then have disconnected before that grant, although the node has not noticed it yet.
+    pub(crate) fn observe_token(&self, token: Token) {
+        if !self.is_catching_up() {
+            self.observed_token.fetch_max(token.0, Relaxed);
+        }
+    }
+
+    /// Returns a fencing token that was granted before any disconnect that the node notices now.
+    pub fn observed_token(&self) -> Token {
+        Token(self.observed_token.load(Relaxed))
     }
 
     /// Returns the time since the first tick, which is when the node has started to serve.
@@ -162,6 +179,16 @@ mod tests {
             }
             assert!(!pauses.is_catching_up());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn token_that_is_observed_after_a_pause_is_ignored() {
+        let pauses = ProcessPauseDetector::default();
+        pauses.observe_token(Token(1));
+        pauses.tick();
+        advance(Duration::from_secs(1)).await;
+        pauses.observe_token(Token(2));
+        assert_eq!(pauses.observed_token(), Token(1));
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,6 +22,7 @@
 //! it, and `PEXPIRE key ttl NX` would then have two winners. It is therefore used only for a closure
 //! that fits into no transaction, and only if the closure sets TTLs without reading any.
 
+mod abandoned_releases;
 mod node_keys;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -152,6 +153,34 @@ enum Commit {
 impl Service {
     /// Proposes transactions in order, and returns one result for each.
     pub async fn propose_all(
+        &self,
+        context: &RequestContext,
+        txns: OneOrMany<Txn>,
+    ) -> OneOrMany<Result<Outcome, ServiceError>> {
+        let releases: OneOrMany<_> =
+            txns.iter().map(abandoned_releases::release_by_value).collect();
+        let results = self.propose_in_order(context, txns).await;
+        for outcome in results.iter().flatten() {
+            self.observe_grant(outcome);
+        }
+
+        if let Some(token_max) = context.token_at_disconnect() {
+            let failed = releases.into_iter().zip(&results).filter(|(_, result)| result.is_err());
+            let failed = failed.filter_map(|(release, _)| release).collect();
+            // No client is left to see an error.
+            let _ = Box::pin(self.finish_releases(context, failed, token_max)).await;
+        }
+        results
+    }
+
+    /// Records a grant at once, because this node may apply it only after its client has gone.
+    fn observe_grant(&self, outcome: &Outcome) {
+        if let Some(token) = first_token(outcome) {
+            self.pauses.observe_token(token);
+        }
+    }
+
+    async fn propose_in_order(
         &self,
         context: &RequestContext,
         txns: OneOrMany<Txn>,
@@ -319,6 +348,14 @@ impl Service {
         writes: WriteSet,
         progress: &mut Progress,
     ) -> Result<Commit, ServiceError> {
+        // The writes of a client that has gone are not sent. A transaction without writes frees its
+        // latches, for which others would wait until they time out.
+        if context.is_cancelled() && progress.has_parked_latches() {
+            let command = as_command(keys, WriteSet::default());
+            self.transact_latched(context, progress.latch_id.take(), command).await?;
+            return Err(ServiceError::NoLeader);
+        }
+
         let command = as_command(keys, writes);
         let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
 
@@ -339,7 +376,10 @@ impl Service {
                 // latches. Such a response does not include the current state.
                 Outcome::Rejected(Rejection::Unexpected { .. }) => None,
                 Outcome::Rejected(rejection) => return Ok(Commit::Rejected(rejection)),
-                outcome => return Ok(Commit::Applied { first_token: first_token(&outcome) }),
+                outcome => {
+                    self.observe_grant(&outcome);
+                    return Ok(Commit::Applied { first_token: first_token(&outcome) });
+                }
             },
         };
 
