@@ -90,12 +90,14 @@ impl Failure {
         } else if let Some(signal) = exit.status.signal() {
             (WorkResult::Stopped, format!("the command was killed by signal {signal}"))
         } else if exit.status.success() {
-            return None;
+            // The exit code may be that of a signal handler.
+            return exit.was_interrupted.then(|| Self::stopped("the command was interrupted"));
         } else {
             let code = exit.status.code().unwrap_or(1);
             // A shell whose child is killed by signal N exits with 128 + N.
             let was_child_killed = (1..=SIGNAL_MAX).contains(&(code - 128));
-            let result = if was_child_killed { WorkResult::Stopped } else { WorkResult::Failed };
+            let is_stopped = was_child_killed || exit.was_interrupted;
+            let result = if is_stopped { WorkResult::Stopped } else { WorkResult::Failed };
             (result, format!("the command failed with exit code {code}"))
         };
         Some(Self { result, reason, keeps_lock: on_failure.keeps_lock() })
@@ -264,6 +266,7 @@ mod tests {
             had_terminal: false,
             was_signalled: false,
             was_canceled: false,
+            was_interrupted: false,
             gave_way: false,
         }
     }
@@ -295,6 +298,8 @@ mod tests {
             (CommandExit { cause: ExitCause::Lost, ..success }, true),
             (CommandExit { cause: ExitCause::Lost, was_canceled: true, ..success }, false),
             (CommandExit { was_signalled: true, ..success }, true),
+            (CommandExit { was_interrupted: true, ..success }, false),
+            (CommandExit { was_interrupted: true, ..exit_with(1 << 8) }, true),
             (CommandExit { was_signalled: true, was_canceled: true, ..success }, false),
             (CommandExit { was_signalled: true, gave_way: true, ..success }, false),
         ] {

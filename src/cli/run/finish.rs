@@ -166,6 +166,11 @@ pub(super) fn exit_status(
         log_line(&message);
     }
 
+    // Only the command's group has got the Ctrl-C. An enclosing `oarlock run` needs it too, or it would
+    // take the exit code for an ordinary failure, and skip its lock-delay.
+    if exit.was_interrupted && exit.status.code().is_some_and(|code| code != 0) {
+        let _ = kill_current_process_group(Signal::INT);
+    }
     mirror_status(exit.status, exit.had_terminal)
 }
 

@@ -17,7 +17,8 @@ use std::time::Duration;
 use oarlock_platform::{Process, platform};
 use rustix::io::{Errno, Result};
 use rustix::process::{
-    Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
+    Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, test_kill_process,
+    test_kill_process_group, waitid,
 };
 
 use crate::cli::run::log_line;
@@ -197,7 +198,9 @@ impl ProcessTree {
     pub(super) fn is_empty(&mut self) -> bool {
         let processes = self.scan();
         // An incomplete scan must not release the lock while the command runs.
-        if !is_complete(&processes) && test_kill_process_group(self.command_group).is_ok() {
+        if !is_complete(&processes)
+            && (has_children() || test_kill_process_group(self.command_group).is_ok())
+        {
             return false;
         }
         self.members(&processes).iter().all(|member| member.is_dead)
@@ -208,6 +211,11 @@ impl ProcessTree {
         self.signalled_groups.clear();
         self.forwarded_groups.clear();
         self.signal_remaining(signal)
+    }
+
+    /// Records that the terminal has signalled the command's group, which then needs no second signal.
+    pub(super) fn record_signal_to_command_group(&mut self) {
+        self.signalled_groups.insert(self.command_group.as_raw_pid());
     }
 
     /// Sends a signal to the process groups that have received none since the start of the last
@@ -365,10 +373,15 @@ pub(super) fn warn_of_untracked_orphans() {
     }
 }
 
-/// Whether a scan shows all processes. The mount option `hidepid`, and `ProtectProc` in systemd, hide
-/// those that this process may not trace, such as process 1 or a program with a file capability.
+/// Whether a scan shows all processes.
 fn is_complete(processes: &[Process]) -> bool {
-    processes.iter().any(|process| process.pid.is_init())
+    !processes.is_empty() && !platform().may_hide_processes()
+}
+
+/// Whether this process has a child, even one that no scan shows.
+fn has_children() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    waitid(WaitId::All, options).is_ok()
 }
 
 fn member_id(process: &Process) -> (i32, String) {

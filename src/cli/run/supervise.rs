@@ -6,6 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use oarlock_client::wire::Wanted;
 use oarlock_client::{LockGuard, Loss, Trust, since_boot};
 use oarlock_platform::{ProcessHandle, platform};
@@ -55,8 +56,10 @@ pub(super) struct CommandExit {
     pub(super) had_terminal: bool,
     /// The command was told to stop for a reason other than a lost lock or `--at-most`.
     pub(super) was_signalled: bool,
-    /// A termination signal from outside has reached the command, whatever `cause` says.
+    /// A termination signal from outside was forwarded to the command, whatever `cause` says.
     pub(super) was_canceled: bool,
+    /// The command got Ctrl-C while it had the terminal. It may have continued, as `psql` does.
+    pub(super) was_interrupted: bool,
     /// The command was stopped by `--give-way`.
     pub(super) gave_way: bool,
 }
@@ -87,8 +90,10 @@ pub(super) struct Supervisor<'a> {
     stop_signal: Option<Signal>,
     /// True if that signal was sent because of `--give-way`.
     gives_way: bool,
-    /// True if a termination signal from outside was forwarded, or came from the command's terminal.
+    /// True if a termination signal from outside was forwarded.
     is_canceled: bool,
+    /// True if the command got Ctrl-C while it had the terminal.
+    is_interrupted: bool,
     /// True if the watchdog, and not this process, signals the tree.
     is_stopped_by_watchdog: bool,
     /// Time at which this process sends SIGKILL to the tree itself.
@@ -149,6 +154,7 @@ impl<'a> Supervisor<'a> {
             stop_signal: None,
             gives_way: false,
             is_canceled: false,
+            is_interrupted: false,
             is_stopped_by_watchdog: false,
             kill_at: None,
             warn_at: None,
@@ -224,8 +230,9 @@ impl<'a> Supervisor<'a> {
             status: self.exit_status.unwrap_or(ExitStatus::from_raw(UNKNOWN_STATUS)),
             cause: self.cause,
             had_terminal,
-            was_signalled: self.is_told_to_stop() && self.cause == ExitCause::ByItself,
+            was_signalled: self.stop_signal.is_some() && self.cause == ExitCause::ByItself,
             was_canceled: self.is_canceled,
+            was_interrupted: self.is_interrupted,
             gave_way: self.gives_way,
         }
     }
@@ -239,11 +246,7 @@ impl<'a> Supervisor<'a> {
     /// Returns true if the command was told to stop or died of a signal.
     fn is_cut_off(&self) -> bool {
         let died_of_signal = self.exit_status.is_some_and(|status| status.signal().is_some());
-        self.is_told_to_stop() || died_of_signal
-    }
-
-    fn is_told_to_stop(&self) -> bool {
-        self.stop_signal.is_some() || self.is_canceled
+        self.stop_signal.is_some() || self.is_interrupted || died_of_signal
     }
 
     /// Records a report of the watchdog, the process that is the command's parent and stops it when
@@ -260,7 +263,10 @@ impl<'a> Supervisor<'a> {
                     self.cause = ExitCause::Lost;
                 }
             }
-            WatchdogReport::Interrupted => self.is_canceled = true,
+            WatchdogReport::Interrupted => {
+                self.is_interrupted = true;
+                self.tree.record_signal_to_command_group();
+            }
             WatchdogReport::Ended(status) => self.on_exit(ExitStatus::from_raw(status)),
             WatchdogReport::NoneLeft => self.is_tree_empty = true,
 
@@ -538,6 +544,11 @@ impl<'a> Supervisor<'a> {
             // signal in an orphaned process group, which no shell could resume, hence the timeout.
             let _ = kill_current_process_group(signal);
             let _ = timeout(BRIEF_WAIT, self.resumptions.recv()).await;
+        }
+
+        // The SIGCONT below also ends the suspensions that have been reported meanwhile.
+        while let Some(Some(report)) = self.setup.watchdog.next().now_or_never() {
+            self.on_report(&report);
         }
 
         // Resume the command. It runs in the process group that the watchdog leads.

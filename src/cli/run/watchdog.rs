@@ -35,8 +35,11 @@ use crate::cli::signals::Signals;
 pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(250);
 /// The highest number of a standard signal.
 const SIGNAL_MAX: i32 = 31;
-/// The signals of Ctrl-C and Ctrl-\, and of a read or write from the background.
-const TERMINAL_SIGNALS: [Signal; 4] = [Signal::INT, Signal::QUIT, Signal::TTIN, Signal::TTOU];
+/// Time after a signal of the terminal in which a SIGSTOP counts as the command's response to it.
+const SELF_STOP_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The signals of Ctrl-C, Ctrl-\ and Ctrl-Z, and of a read or write from the background.
+const TERMINAL_SIGNALS: [Signal; 5] =
+    [Signal::INT, Signal::QUIT, Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// The state of the watchdog process that `oarlock run` starts as the parent of the user's command.
 /// It terminates the command and its descendants if `oarlock run` dies or stops extending the lease
@@ -49,6 +52,8 @@ struct Watchdog {
     /// The command's stdin, held until the command starts.
     command_stdin: Option<OwnedFd>,
     terminal_signals: Signals,
+    /// The terminal's latest signal for job control, and its time since boot.
+    job_signal: Option<(Signal, Duration)>,
     tree: ProcessTree,
     command_pid: Option<Pid>,
     /// `None` while the command may run without a time limit, as with `--on-lost warn`.
@@ -99,6 +104,7 @@ pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
         supervisor_group: getppid().and_then(|parent| platform().process_group(parent)),
         command_stdin: Some(stdin),
         terminal_signals: Signals::register(&TERMINAL_SIGNALS),
+        job_signal: None,
         tree: ProcessTree::below(getpid(), getpid()),
         command_pid: None,
         deadlines: None,
@@ -230,12 +236,28 @@ impl Watchdog {
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
     async fn on_terminal_signal(&mut self, signal: Signal) {
-        if matches!(signal, Signal::TTIN | Signal::TTOU) {
-            self.supervisor.send(&WatchdogReport::Paused(signal.as_raw())).await;
-        } else if Terminal::open().is_some_and(|terminal| terminal.is_foreground()) {
+        if matches!(signal, Signal::INT | Signal::QUIT) {
             // The keyboard signals only the foreground group.
-            self.supervisor.send(&WatchdogReport::Interrupted).await;
+            if Terminal::open().is_some_and(|terminal| terminal.is_foreground()) {
+                self.supervisor.send(&WatchdogReport::Interrupted).await;
+            }
+            return;
         }
+
+        self.job_signal = Some((signal, since_boot()));
+        // The command may ignore Ctrl-Z, so that is reported only if it suspends the command.
+        if signal != Signal::TSTP {
+            self.supervisor.send(&WatchdogReport::Paused(signal.as_raw())).await;
+        }
+    }
+
+    /// Returns the signal that has caused a suspension. `su` responds to the terminal's signals with a
+    /// SIGSTOP to itself.
+    fn cause_of_suspension(&self, stopping_signal: i32) -> i32 {
+        let Some((job_signal, received_at)) = self.job_signal else { return stopping_signal };
+        let is_response = stopping_signal == Signal::STOP.as_raw()
+            && since_boot() < received_at + SELF_STOP_DELAY_MAX;
+        if is_response { job_signal.as_raw() } else { stopping_signal }
     }
 
     /// Handles a child that has exited or was suspended.
@@ -245,7 +267,8 @@ impl Watchdog {
             return;
         }
         if let Some(signal) = status.stopping_signal() {
-            self.supervisor.send(&WatchdogReport::Paused(signal)).await;
+            let cause = self.cause_of_suspension(signal);
+            self.supervisor.send(&WatchdogReport::Paused(cause)).await;
             return;
         }
 

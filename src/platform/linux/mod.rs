@@ -58,6 +58,10 @@ impl Platform for Linux {
         processes::list()
     }
 
+    fn may_hide_processes(&self) -> bool {
+        processes::may_be_hidden()
+    }
+
     fn process_group(&self, pid: Pid) -> Option<Pid> {
         // `getpgid` cannot represent the group 0, which means "outside this container".
         match processes::read(pid) {

@@ -23,6 +23,12 @@ pub(super) fn list() -> Vec<Process> {
     pids.filter_map(read).collect()
 }
 
+pub(super) fn may_be_hidden() -> bool {
+    // The kernel lists this option only if it hides anything.
+    let mounts = read_file("self", "mounts").unwrap_or_default();
+    mounts.lines().any(|mount| mount.contains(" /proc proc ") && mount.contains("hidepid="))
+}
+
 pub(super) fn read(pid: Pid) -> Option<Process> {
     parse_process(&read_file(&pid.to_string(), "stat")?)
 }

@@ -67,6 +67,10 @@ impl Platform for Posix {
         programs::processes()
     }
 
+    fn may_hide_processes(&self) -> bool {
+        false
+    }
+
     fn process_group(&self, pid: Pid) -> Option<Pid> {
         // The parent of an orphan is process 1. Its group can be 0, which `getpgid` cannot return.
         if pid.is_init() {

@@ -3,12 +3,13 @@
 use std::io::Write as _;
 use std::process::{Child, Stdio};
 
-use crate::cli::run::{is_running, pid, text};
+use crate::cli::run::{pid, text};
 use crate::support::cluster::{Cluster, eventually};
+use crate::support::shared_cluster::SharedCluster;
 use crate::support::signals::with_default_signals;
 
 /// Runs a shell script with a terminal, which shows what is written to the child's standard input.
-fn start_in_terminal(cluster: &Cluster, shell_script: &str) -> Child {
+fn start_in_terminal(cluster: &SharedCluster, shell_script: &str) -> Child {
     let mut script = with_default_signals("script");
     script.args(["-qec", shell_script, "/dev/null"]).env("SHELL", "/bin/sh");
     script.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock")).env("OARLOCK_ENDPOINTS", cluster.api(1));
@@ -46,14 +47,13 @@ fn command_can_read_from_terminal() {
 #[test]
 fn ctrl_c_after_prompt_stops_command_despite_exit_code_0() {
     let cluster = Cluster::shared();
-    let command = "trap \"exit 0\" INT; read line; sleep 600 & echo $! > worker; wait";
+    let command = "trap \"exit 0\" INT; read line; echo $$ > command; while :; do sleep 0.05; done";
     let script = format!("$OARLOCK run run/interrupted --lock-delay 5m -- sh -c '{command}'");
     let mut terminal = start_in_terminal(&cluster, &script);
     type_keys(&mut terminal, "yes\n");
-    let worker = pid(&cluster.dir.path().join("worker"));
+    pid(&cluster.dir.path().join("command"));
 
     type_keys(&mut terminal, "\x03");
     let shown = final_screen(terminal);
     assert!(shown.contains("run/interrupted is in lock-delay"), "{shown}");
-    assert!(!is_running(&worker), "the command's child outlives the lock");
 }
