@@ -33,6 +33,9 @@ const DEATH_PER_MILLE: u64 = 400;
 const INTERRUPTION_PER_MILLE: u64 = 30;
 const INTERRUPTION_MS: (u64, u64) = (1, 20);
 
+/// Probability, per mille, that Spring's failed release is not sent again.
+const GIVE_UP_PER_MILLE: u64 = 500;
+
 /// Probability, per mille, that a poller checks that its release has had an effect.
 const READ_BACK_PER_MILLE: u64 = 300;
 
@@ -206,7 +209,8 @@ impl Poller {
         }
     }
 
-    /// Sends a release until it has a definite response, and tells the oracle about each copy.
+    /// Sends a release until it has a definite response or the library gives up, and tells the
+    /// oracle about each copy.
     async fn release_by_name(&mut self, request: &Request) {
         loop {
             let mut copy = None;
@@ -218,6 +222,9 @@ impl Poller {
                 if response.is_decided() {
                     return;
                 }
+            }
+            if self.recipe == Recipe::Spring && self.random.per_mille(GIVE_UP_PER_MILLE) {
+                return;
             }
             Connection::back_off().await;
         }

@@ -13,6 +13,10 @@ const LOCKGATE_LOSSES: [&str; 2] = ["no existing lock lease found", "lock alread
 
 pub(super) const COMPARE_AND_DELETE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
 pub(super) const COMPARE_AND_EXPIRE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[1], ARGV[2]) else return 0 end"#;
+const CREATE_OR_RENEW: &str = "local holder = redis.call('get', KEYS[1]) \
+    if holder == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end \
+    if holder then return 0 end \
+    redis.call('set', KEYS[1], ARGV[1], 'px', ARGV[2]) return 1";
 const EXPIRE_OWN_HASH: &str = "if redis.call('hexists', KEYS[1], ARGV[1]) == 0 then return 0 end \
     return redis.call('pexpire', KEYS[1], ARGV[2])";
 const CREATE_HASH: &str = "if redis.call('exists', KEYS[1]) == 1 then return 0 end \
@@ -29,7 +33,8 @@ const ADD_DEADLINE: &str = "local time = redis.call('time') \
 pub(super) enum Recipe {
     /// `SET NX`, and the standard script that compares and deletes.
     RedisPy,
-    /// `SET NX` and `DELEX IFEQ`, with one value for all acquires of a process.
+    /// One value for all acquires of a process. The acquire also succeeds if the key still has that
+    /// value. The release is a `DELEX IFEQ`, which only the Redis driver may send again.
     Spring,
     /// `SET NX` and `DEL`, as in the `cache.add` locks of Django and Rails.
     CacheAdd,
@@ -85,9 +90,10 @@ impl Recipe {
     pub(super) fn acquire(self, id: &str) -> Request {
         let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
         match self {
-            Self::RedisPy | Self::Spring | Self::CacheAdd | Self::Pipeline => {
+            Self::RedisPy | Self::CacheAdd | Self::Pipeline => {
                 Request::redis(&["SET", &lock, id, "NX", "PX", &ttl])
             }
+            Self::Spring => Request::redis(&["EVAL", CREATE_OR_RENEW, "1", &lock, id, &ttl]),
             Self::Redisson => Request::redis(&["EVAL", CREATE_HASH, "1", &lock, id, &ttl]),
             Self::Symfony => Request::redis(&["EVAL", ADD_DEADLINE, "1", &lock, id, &ttl]),
             Self::Huey => Request::redis(&["HSETNX", &lock, "task", id]),

@@ -1,12 +1,15 @@
 //! Completes a release by value after its client has disconnected.
 //!
 //! A client may send a release just before it exits. But a value does not always name one grant:
-//! Spring Integration uses the same value for all acquires of a process. If it repeats its release at
-//! another node and acquires the lock again, the first copy must not end that new grant.
+//! Spring Integration uses the same value for all acquires of a process. If it gives up a release and
+//! acquires the lock again, that release must not end the new lock. Its acquire either creates the
+//! key, which is a new grant, or finds its own value there and only renews the TTL.
 //!
 //! The request itself therefore stops at a disconnect, like other writes. The gateway then releases
-//! the key only if its grant is older than the disconnect, which the fencing token shows. It can miss
-//! a grant that another node has delivered in the last 100 ms. That lock is left to expire.
+//! the key only if it has not been written since the disconnect: its fencing token is older than the
+//! disconnect, and it still has its first version. Other locks are left to expire. They include a
+//! lock that was renewed earlier, and one that was granted at another node in the last 100 ms or
+//! just after a pause of this node.
 
 use oarlock_core::command::{Mutation, Precondition, Txn, TxnOp};
 use oarlock_core::ids::Token;
@@ -16,6 +19,9 @@ use crate::Service;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 
+/// The version of a key that has not been written since its grant.
+const FIRST_VERSION: u32 = 1;
+
 /// Returns the only operation of a transaction, if it is a release by value.
 pub(super) fn release_by_value(txn: &Txn) -> Option<TxnOp> {
     let [op] = &txn.ops[..] else { return None };
@@ -24,7 +30,8 @@ pub(super) fn release_by_value(txn: &Txn) -> Option<TxnOp> {
 }
 
 impl Service {
-    /// Releases each key that has its value, if the key's fencing token is at most `token_max`.
+    /// Releases each key that has its value, if the key is unchanged since a grant with a fencing
+    /// token of at most `token_max`.
     pub(super) async fn finish_releases(
         &self,
         context: &RequestContext,
@@ -38,6 +45,7 @@ impl Service {
                 keys.views.get(&release.name)
                 && release.precondition.is_met_by(Some(payload))
                 && *token <= token_max
+                && *version == FIRST_VERSION
             {
                 release.precondition = Precondition::Seen { token: *token, version: *version };
                 self.propose_txn(&context, Txn::new(vec![release])).await?;
