@@ -9,6 +9,7 @@
 //! |---|---|
 //! | with a reset, or after [`HALF_CLOSE_WINDOW`] without data | cancelled |
 //! | while the node catches up after a process pause, so the timing is unknown | cancelled |
+//! | right after a Redis command, while an earlier one has waited for 250 ms | cancelled |
 //! | right after the request | served |
 //! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
 //!

@@ -41,6 +41,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same at shutdown, when the client may be sending its next command.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// EOF is a disconnect if a command has waited this long, even if another one has just arrived.
+/// Threads that share a connection keep sending until it is closed, which would look like a
+/// half-close. The time is long enough for the last commands of a script that pipes into `nc -N`.
+const HALF_CLOSE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Buffer size for one read.
 const READ_BYTES: usize = 16 * 1024;
 /// Capacity of the reply buffer that a connection retains between batches.
@@ -304,6 +308,17 @@ struct InputBuffer {
     bytes: BytesMut,
     /// True until the client authenticates, if the cluster requires credentials.
     is_unauthenticated: bool,
+    /// Since when `bytes` have waited for the running batch.
+    waits_since: Option<Instant>,
+}
+
+impl InputBuffer {
+    /// Whether the node reads no further ahead.
+    fn is_full(&self) -> bool {
+        let bytes_max =
+            if self.is_unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { READ_AHEAD_BYTES_MAX };
+        self.bytes.len() >= bytes_max
+    }
 }
 
 /// Executes a batch of commands. Returns true if `end` completed meanwhile, in which case the
@@ -340,7 +355,36 @@ async fn execute_batch(
 
 /// Keeps reading while a batch executes, so that a disconnect is detected. Never returns.
 async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuffer) -> Infallible {
-    while let Ok(1..) = poll_fn(|context| poll_read_ahead(stream, input, context)).await {}
+    // The end of the input is judged only once, when it arrives.
+    if stream.client().is_eof() {
+        return std::future::pending().await;
+    }
+
+    // The commands of this batch may already have waited behind the previous one.
+    let mut batch_waits_since = input.waits_since.take();
+    poll_fn(|context| {
+        while let Poll::Ready(result) = poll_read_ahead(stream, input, context) {
+            if !matches!(result, Ok(1..)) {
+                return Poll::Ready(());
+            }
+        }
+
+        let now = Instant::now();
+        batch_waits_since.get_or_insert(now);
+        if input.is_full() {
+            // The node has stopped reading, so the time of an EOF says nothing about the client.
+            input.waits_since = None;
+        } else if !input.bytes.is_empty() {
+            input.waits_since.get_or_insert(now);
+        }
+        Poll::Pending
+    })
+    .await;
+
+    // The input has ended.
+    if batch_waits_since.is_some_and(|since| since.elapsed() >= HALF_CLOSE_WAIT_MAX) {
+        stream.client().cancel();
+    }
     std::future::pending().await
 }
 
@@ -350,10 +394,8 @@ fn poll_read_ahead<S: AsyncRead + Unpin>(
     input: &mut InputBuffer,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
-    let bytes_max =
-        if input.is_unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { READ_AHEAD_BYTES_MAX };
     // No waker is needed. Only this task consumes the input, and it then reads again.
-    if input.bytes.len() >= bytes_max {
+    if input.is_full() {
         return Poll::Pending;
     }
 
@@ -416,6 +458,9 @@ async fn next_batch<S: AsyncRead + Unpin>(
             let error = Reply::error("ERR Protocol error: command too long before AUTH");
             return Ok(ParsedBatch { requests, protocol_error: Some(error) });
         }
+
+        // The buffer has no complete command, so nothing in it waits for the node.
+        input.waits_since = None;
 
         // Clients keep idle connections open for hours, so only a partial command has a deadline.
         input.bytes.reserve(READ_BYTES);

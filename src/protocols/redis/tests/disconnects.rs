@@ -110,6 +110,66 @@ async fn abandoned_release_spares_next_grant_with_same_value() {
     retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
 }
 
+/// Spring Integration's acquire only renews a key that still has its own value.
+#[tokio::test(start_paused = true)]
+async fn abandoned_release_spares_key_that_was_written_since() {
+    let node = node();
+    let mut retry = node.connect();
+    retry.assert_replies("set k a nx\r\n", "+OK\r\n").await;
+
+    node.solo.delay_commits(Duration::from_millis(300));
+    let mut abandoned = node.connect();
+    abandoned.send(b"incr slow\r\ndelex k ifeq a\r\n").await;
+    sleep(Duration::from_millis(100)).await;
+    drop(abandoned);
+    retry.assert_replies("pexpire k 60000\r\n", ":1\r\n").await;
+
+    sleep(Duration::from_secs(2)).await;
+    retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
+}
+
+/// Other threads keep sending on a shared connection until it is closed.
+#[tokio::test(start_paused = true)]
+async fn close_of_busy_connection_is_a_disconnect() {
+    let node = node();
+    let mut other = node.connect();
+    other.assert_replies("set k a nx\r\n", "+OK\r\n").await;
+    node.solo.delay_commits(Duration::from_millis(500));
+
+    // The close comes during the first slow command, or just after the second one has started.
+    for pings in [20, 27] {
+        let mut busy = node.connect();
+        busy.send(b"incr slow\r\n").await;
+        sleep(Duration::from_millis(1)).await;
+        busy.send(b"incr slow\r\ndel k\r\n").await;
+        for _ in 0..pings {
+            sleep(Duration::from_millis(20)).await;
+            busy.send(b"ping\r\n").await;
+        }
+        busy.0.shutdown().await.expect("the sending side is closed");
+
+        busy.read_until_closed().await;
+        other.assert_replies("get k\r\n", "$1\r\na\r\n").await;
+    }
+}
+
+/// A script that pipes into `nc -N` writes blocks, which can end within a command.
+#[tokio::test(start_paused = true)]
+async fn half_close_after_slow_input_is_no_disconnect() {
+    let node = node();
+    node.solo.delay_commits(Duration::from_millis(300));
+    let mut client = node.connect();
+    client.send(b"incr n\r\ninc").await;
+    sleep(Duration::from_secs(1)).await;
+    client.send(b"r n\r\n").await;
+    sleep(Duration::from_millis(1)).await;
+    client.send(b"incr n\r\nincr n\r\n").await;
+    sleep(Duration::from_millis(1)).await;
+    client.0.shutdown().await.expect("the sending side is closed");
+
+    assert_eq!(client.read_until_closed().await, ":1\r\n:2\r\n:3\r\n:4\r\n");
+}
+
 #[tokio::test(start_paused = true)]
 async fn pipeline_without_leader_fails_before_client_timeout() {
     let node = node();
