@@ -18,8 +18,9 @@ use oarlock_storage::codec::{self, invalid};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use crate::clock;
 use crate::transport::stream::Stream;
 
 /// Size of the version, kind and length fields.
@@ -58,13 +59,29 @@ pub(super) struct FrameReader<R> {
     buffer: BytesMut,
     frame_bytes_max: usize,
     silence_max: Duration,
-    last_frame_bytes: usize,
+    /// Since when the reader has waited for the rest of the next frame.
+    incomplete_since: Option<Instant>,
+    last_transfer: FrameTransfer,
+}
+
+/// The size of a received frame, and the time between its first and its last byte.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FrameTransfer {
+    pub(super) bytes: usize,
+    pub(super) duration: Duration,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// `silence_max` is the idle timeout between two frames.
     pub(super) fn new(reader: R, frame_bytes_max: usize, silence_max: Duration) -> Self {
-        Self { reader, buffer: BytesMut::new(), frame_bytes_max, silence_max, last_frame_bytes: 0 }
+        Self {
+            reader,
+            buffer: BytesMut::new(),
+            frame_bytes_max,
+            silence_max,
+            incomplete_since: None,
+            last_transfer: FrameTransfer::default(),
+        }
     }
 
     /// Changes the limits, once the purpose of the connection is known.
@@ -89,16 +106,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             {
                 let message = decode(&self.buffer[..length], kind);
                 self.buffer.advance(length);
-                self.last_frame_bytes = length;
+                let duration = self.incomplete_since.take().map_or(Duration::ZERO, |since| {
+                    clock::timer_now().saturating_duration_since(since)
+                });
+                self.last_transfer = FrameTransfer { bytes: length, duration };
                 return message;
             }
             self.fill().await?;
         }
     }
 
-    /// Returns the length of the frame that [`Self::next`] has returned last.
-    pub(super) fn last_frame_bytes(&self) -> usize {
-        self.last_frame_bytes
+    /// Describes the frame that [`Self::next`] has returned last.
+    pub(super) fn last_transfer(&self) -> FrameTransfer {
+        self.last_transfer
     }
 
     /// Returns the length of the next frame, once its header has arrived.
@@ -122,6 +142,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     async fn fill(&mut self) -> io::Result<()> {
         let is_inside_frame = !self.buffer.is_empty();
         let deadline = if is_inside_frame { STALL_DEADLINE } else { self.silence_max };
+        if is_inside_frame {
+            self.incomplete_since.get_or_insert_with(clock::timer_now);
+        }
 
         self.buffer.reserve(READ_BYTES);
         let Ok(result) = timeout(deadline, self.reader.read_buf(&mut self.buffer)).await else {

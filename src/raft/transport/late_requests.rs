@@ -22,6 +22,7 @@ use std::time::Duration;
 use oarlock_core::time::ms;
 use tokio::time::Instant;
 
+use super::frame::FrameTransfer;
 use crate::clock;
 
 /// The bit that marks a request id as timed. Part of the peer protocol.
@@ -41,7 +42,7 @@ const STEP_MS: i64 = 25;
 
 /// The slowest transfer that does not make a request late, which is 8 Mbit/s. Small requests set the
 /// usual transit, so without this allowance every copy of a large one could be rejected.
-const BYTES_PER_MS_MIN: usize = 1_000;
+const BYTES_PER_MS_MIN: u64 = 1_000;
 
 /// Creates the timed request ids of one node.
 pub(super) struct TimedIds {
@@ -103,7 +104,7 @@ impl TransitTracker {
 
     /// Records the arrival of a request, and returns whether it is late. Only an id with the bit
     /// `TIMED` contains the sender's time, so no other request is ever late.
-    pub(super) fn record_arrival(&mut self, id: u64, bytes: usize) -> bool {
+    pub(super) fn record_arrival(&mut self, id: u64, transfer: FrameTransfer) -> bool {
         // The transit is the latency plus the unknown offset between the two clocks, so only its
         // excess over the usual transit shows a delay. Both times have at most 43 bits, so no sum
         // or difference below can overflow.
@@ -112,8 +113,11 @@ impl TransitTracker {
         let now_ms =
             ms(clock::timer_now().saturating_duration_since(self.created_at)).cast_signed();
         let transit_ms = now_ms - sent_ms;
-        let transfer_ms = u32::try_from(bytes / BYTES_PER_MS_MIN).unwrap_or(u32::MAX);
-        let tolerance_ms = TOLERANCE_MS + i64::from(transfer_ms);
+
+        // Only the measured transfer is excused, so that a large request cannot hide a stall that
+        // came before its first byte.
+        let transfer_ms = ms(transfer.duration).min(transfer.bytes as u64 / BYTES_PER_MS_MIN);
+        let tolerance_ms = TOLERANCE_MS + transfer_ms.cast_signed();
 
         // The first request of a connection, a ping, sets the estimate. It falls immediately.
         let usual_ms = self.usual_ms.unwrap_or(transit_ms).min(transit_ms);
@@ -170,7 +174,7 @@ mod tests {
         async fn is_late_after(&mut self, latency_ms: u64) -> bool {
             let id = self.ids.at(Instant::now());
             advance(Duration::from_millis(latency_ms)).await;
-            self.tracker.record_arrival(id, 0)
+            self.tracker.record_arrival(id, FrameTransfer::default())
         }
     }
 
@@ -185,7 +189,11 @@ mod tests {
             }
             advance(Duration::from_millis(latency_ms)).await;
 
-            assert!(stalled.into_iter().all(|id| link.tracker.record_arrival(id, 0)));
+            assert!(
+                stalled
+                    .into_iter()
+                    .all(|id| link.tracker.record_arrival(id, FrameTransfer::default()))
+            );
             assert!(!link.is_late_after(latency_ms).await, "the retry is served");
             assert!(link.is_late_after(latency_ms + 51).await, "the stall has left no trace");
         }
@@ -204,7 +212,9 @@ mod tests {
                     advance(Duration::from_millis(150)).await;
                 }
                 assert!(
-                    stalled.into_iter().all(|id| link.tracker.record_arrival(id, 0)),
+                    stalled
+                        .into_iter()
+                        .all(|id| link.tracker.record_arrival(id, FrameTransfer::default())),
                     "{stalls_ms:?}"
                 );
             }
@@ -223,12 +233,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_request_gets_time_for_its_transfer() {
-        for (latency_ms, is_late) in [(250, false), (251, true)] {
+    async fn large_request_gets_time_for_its_transfer_but_not_for_a_stall() {
+        for (stall_ms, transfer_ms, is_late) in [(0, 250, false), (0, 251, true), (51, 5, true)] {
             let mut link = Link::open(0).await;
             let id = link.ids.at(Instant::now());
-            advance(Duration::from_millis(latency_ms)).await;
-            assert_eq!(link.tracker.record_arrival(id, 200_000), is_late, "{latency_ms} ms");
+            advance(Duration::from_millis(stall_ms + transfer_ms)).await;
+
+            let duration = Duration::from_millis(transfer_ms);
+            let transfer = FrameTransfer { bytes: 200_000, duration };
+            let context = format!("a stall of {stall_ms} ms and a transfer of {transfer_ms} ms");
+            assert_eq!(link.tracker.record_arrival(id, transfer), is_late, "{context}");
         }
     }
 
@@ -237,7 +251,10 @@ mod tests {
         let mut tracker = TransitTracker::new();
         for second in 0..3_600 {
             assert!(
-                !tracker.record_arrival(TIMED | ((second * 990) << COUNTER_BITS), 0),
+                !tracker.record_arrival(
+                    TIMED | ((second * 990) << COUNTER_BITS),
+                    FrameTransfer::default()
+                ),
                 "after {second} s"
             );
             advance(Duration::from_secs(1)).await;
@@ -248,14 +265,14 @@ mod tests {
     async fn id_of_older_release_is_never_late() {
         let mut link = Link::open(0).await;
         advance(Duration::from_secs(5)).await;
-        assert!(!link.tracker.record_arrival(1, 0));
+        assert!(!link.tracker.record_arrival(1, FrameTransfer::default()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn extreme_ids_do_not_overflow() {
         let mut link = Link::open(0).await;
         for id in [u64::MAX, TIMED].into_iter().chain([TIMED; 100]) {
-            link.tracker.record_arrival(id, 0);
+            link.tracker.record_arrival(id, FrameTransfer::default());
         }
     }
 

@@ -164,7 +164,7 @@ impl PeerSession {
 
             // The id may encode the send time, which shows whether the link has delayed the
             // request.
-            let is_late = transit.record_arrival(id, reader.last_frame_bytes());
+            let is_late = transit.record_arrival(id, reader.last_transfer());
             match (self.purpose, request) {
                 // The first ping also confirms that the peer has accepted this node.
                 (_, Request::Ping) => {

@@ -92,6 +92,23 @@ async fn fragmented_frames_are_reassembled() {
     assert_eq!(end.kind(), io::ErrorKind::UnexpectedEof);
 }
 
+#[tokio::test(start_paused = true)]
+async fn transfer_of_frame_starts_with_its_first_byte() {
+    let (mut near, far) = tokio::io::duplex(1_000);
+    tokio::spawn(async move {
+        for part in wire::request(1, &Request::Ping).chunks(10) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            near.write_all(part).await.expect("the write succeeds");
+        }
+    });
+
+    let mut reader = FrameReader::new(far, 10_000, LONG);
+    reader.next::<Request>(KIND_REQUEST).await.expect("a frame arrives");
+    let transfer = reader.last_transfer();
+    let gaps = transfer.bytes.div_ceil(10) - 1;
+    assert_eq!(transfer.duration.as_millis(), 100 * gaps as u128);
+}
+
 #[tokio::test]
 async fn every_bit_flip_in_frame_is_detected() {
     let good = wire::request(5, &Request::Ping);
