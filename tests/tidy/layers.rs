@@ -39,6 +39,7 @@ const TIMERS: &[&str] = &[
     "src/service/access/cluster_clock.rs",
     "src/protocols/net/",
     "src/protocols/redis/connection.rs",
+    "src/protocols/redis/read_ahead.rs",
     "src/storage/",
     "src/client/",
     "src/node/config/",

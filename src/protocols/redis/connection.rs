@@ -9,24 +9,26 @@
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::Buf as _;
 use futures_util::future::BoxFuture;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::kv::OneOrMany;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::arguments::is;
 use super::clients::registry::RegisteredClient;
 use super::parse::{Parser, RawCommand};
+use super::read_ahead::{
+    InputBuffer, READ_BYTES, UNAUTHENTICATED_BYTES_MAX, poll_read_ahead, read_ahead,
+};
 use super::reply::{Reply, RespVersion};
 use super::session::{ListenerState, Session};
 use crate::net::disconnect::WatchedStream;
@@ -41,20 +43,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same at shutdown, when the client may be sending its next command.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// EOF is a disconnect if a command has waited this long, even if another one has just arrived.
-/// Threads that share a connection keep sending until it is closed, which would look like a
-/// half-close. The time is long enough for the last commands of a script that pipes into `nc -N`.
-const HALF_CLOSE_WAIT_MAX: Duration = Duration::from_millis(250);
-/// Buffer size for one read.
-const READ_BYTES: usize = 16 * 1024;
 /// Capacity of the reply buffer that a connection retains between batches.
 const RETAINED_REPLY_BYTES: usize = 64;
 /// Maximum number of commands per batch. Further commands stay in the input buffer.
 const BATCH_MAX: usize = 1_024;
-/// Maximum input that is buffered while replies are pending. The rest stays in the socket.
-const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
-/// Limit on buffered input, and thus on command size, until the client has authenticated.
-const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 
 /// Serves the Redis protocol. Clones share the state of the listener.
 #[derive(Clone)]
@@ -302,25 +294,6 @@ fn until_set(flag: &AtomicBool) -> impl Future<Output = ()> {
     poll_fn(move |_| if flag.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending })
 }
 
-/// Input that has been received from a client but not yet consumed by the parser.
-#[derive(Default)]
-struct InputBuffer {
-    bytes: BytesMut,
-    /// True until the client authenticates, if the cluster requires credentials.
-    is_unauthenticated: bool,
-    /// Since when `bytes` have waited for the running batch.
-    waits_since: Option<Instant>,
-}
-
-impl InputBuffer {
-    /// Whether the node reads no further ahead.
-    fn is_full(&self) -> bool {
-        let bytes_max =
-            if self.is_unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { READ_AHEAD_BYTES_MAX };
-        self.bytes.len() >= bytes_max
-    }
-}
-
 /// Executes a batch of commands. Returns true if `end` completed meanwhile, in which case the
 /// connection must be closed.
 /// `reading` never completes. It reads input meanwhile, so that a disconnect is noticed.
@@ -351,60 +324,6 @@ async fn execute_batch(
             true
         }
     }
-}
-
-/// Keeps reading while a batch executes, so that a disconnect is detected. Never returns.
-async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuffer) -> Infallible {
-    // The end of the input is judged only once, when it arrives.
-    if stream.client().is_eof() {
-        return std::future::pending().await;
-    }
-
-    // The commands of this batch may already have waited behind the previous one.
-    let mut batch_waits_since = input.waits_since.take();
-    poll_fn(|context| {
-        while let Poll::Ready(result) = poll_read_ahead(stream, input, context) {
-            if !matches!(result, Ok(1..)) {
-                return Poll::Ready(());
-            }
-        }
-
-        let now = Instant::now();
-        batch_waits_since.get_or_insert(now);
-        if input.is_full() {
-            // The node has stopped reading, so the time of an EOF says nothing about the client.
-            input.waits_since = None;
-        } else if !input.bytes.is_empty() {
-            input.waits_since.get_or_insert(now);
-        }
-        Poll::Pending
-    })
-    .await;
-
-    // The input has ended.
-    if batch_waits_since.is_some_and(|since| since.elapsed() >= HALF_CLOSE_WAIT_MAX) {
-        stream.client().cancel();
-    }
-    std::future::pending().await
-}
-
-/// Buffers pipelined input, up to a limit. Returns the number of bytes read, which is 0 at EOF.
-fn poll_read_ahead<S: AsyncRead + Unpin>(
-    stream: &mut S,
-    input: &mut InputBuffer,
-    context: &mut Context<'_>,
-) -> Poll<io::Result<usize>> {
-    // No waker is needed. Only this task consumes the input, and it then reads again.
-    if input.is_full() {
-        return Poll::Pending;
-    }
-
-    // Most clients send nothing while they wait, so read onto the stack instead of reserving heap.
-    let mut buffer = [const { MaybeUninit::uninit() }; READ_BYTES];
-    let mut read = ReadBuf::uninit(&mut buffer);
-    ready!(Pin::new(stream).poll_read(context, &mut read))?;
-    input.bytes.extend_from_slice(read.filled());
-    Poll::Ready(Ok(read.filled().len()))
 }
 
 /// Shuts down the write half, and then discards the client's input for up to `drain_timeout`.

@@ -49,6 +49,7 @@ mod keys;
 mod orphans;
 mod parse;
 mod plans;
+mod read_ahead;
 mod reply;
 mod script;
 mod session;
