@@ -151,7 +151,9 @@ func TestObserverRereadsTheLockAfterAReconnect(t *testing.T) {
 
 func TestWatchBeyondTheBudgetIsRejected(t *testing.T) {
 	client := newClient(t, watchesFrom(t, true, map[string]string{"": ""}).endpoint)
-	others := int64(watchesMax()) - 1 - processWatches.Load()
+	// A watcher whose context has been canceled closes in the background.
+	eventually(t, "the watchers of earlier tests are closed", func() bool { return processWatches.Load() == 0 })
+	others := int64(watchesMax()) - 1
 	processWatches.Add(others)
 	defer processWatches.Add(-others)
 	for round := 0; round < 2; round++ {
