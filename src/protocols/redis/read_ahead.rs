@@ -73,7 +73,8 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
     .await;
 
     // The input has ended.
-    if batch_waits_since.is_some_and(|since| since.elapsed() >= HALF_CLOSE_WAIT_MAX) {
+    let ended_at = Instant::now();
+    if batch_waits_since.is_some_and(|since| ended_at >= since + HALF_CLOSE_WAIT_MAX) {
         stream.client().cancel();
     }
     std::future::pending().await
