@@ -42,6 +42,19 @@ pub(super) type MemberIds = BTreeSet<(i32, String)>;
 /// Processes that cannot be signalled because they belong to another user, each as `name (pid)`.
 pub(super) type ForeignProcesses = Vec<String>;
 
+/// The processes that exist before the command starts.
+pub(super) struct EarlierProcesses {
+    /// Empty if the system cannot list its processes.
+    pub(super) listed: Vec<Process>,
+    has_children: bool,
+}
+
+impl EarlierProcesses {
+    pub(super) fn scan() -> Self {
+        Self { listed: platform().processes(), has_children: has_children() }
+    }
+}
+
 /// All descendants of a root process, excluding the root itself.
 pub(super) struct ProcessTree {
     root: Pid,
@@ -51,6 +64,8 @@ pub(super) struct ProcessTree {
     tracked: MemberIds,
     /// Unrelated children of the root. They and their descendants are not part of the tree.
     excluded: BTreeSet<i32>,
+    /// Whether the root had children before the command, including those that no scan shows.
+    had_children: bool,
     /// Process groups that have received the most recent signal.
     signalled_groups: BTreeSet<i32>,
     /// Process groups whose leader has received the most recent signal and forwards it. If that
@@ -65,15 +80,18 @@ impl ProcessTree {
             command_group,
             tracked: MemberIds::new(),
             excluded: BTreeSet::new(),
+            had_children: false,
             signalled_groups: BTreeSet::new(),
             forwarded_groups: BTreeSet::new(),
         }
     }
 
-    /// Excludes the children that the root has among `processes`.
-    pub(super) fn excluding(self, processes: &[Process]) -> Self {
-        let children = processes.iter().filter(|process| process.parent == self.root.as_raw_pid());
-        Self { excluded: children.map(Process::id).collect(), ..self }
+    /// Excludes the children that the root had before the command.
+    pub(super) fn excluding(self, earlier: &EarlierProcesses) -> Self {
+        let root = self.root.as_raw_pid();
+        let children = earlier.listed.iter().filter(|process| process.parent == root);
+        let excluded = children.map(Process::id).collect();
+        Self { excluded, had_children: earlier.has_children, ..self }
     }
 
     /// Returns the members at the latest scan, if the system cannot adopt orphans.
@@ -198,10 +216,12 @@ impl ProcessTree {
     pub(super) fn is_empty(&mut self) -> bool {
         let processes = self.scan();
         // An incomplete scan must not release the lock while the command runs.
-        if !is_complete(&processes)
-            && (has_children() || test_kill_process_group(self.command_group).is_ok())
-        {
-            return false;
+        if !is_complete(&processes) {
+            // An earlier child may wait for this process to exit, as `tee` in `> >(tee log)` does.
+            let has_related_children = !self.had_children && has_children();
+            if has_related_children || test_kill_process_group(self.command_group).is_ok() {
+                return false;
+            }
         }
         self.members(&processes).iter().all(|member| member.is_dead)
     }
@@ -452,6 +472,7 @@ mod tests {
     fn process_tree_lists_parents_first_and_skips_excluded() {
         let earlier = table(&[(6, ROOT, 6)]);
         let all = table(&[(2, 4, 2), (3, ROOT, 3), (4, 3, 3), (5, 9, 5), (6, ROOT, 6), (7, 6, 6)]);
+        let earlier = EarlierProcesses { listed: earlier.to_vec(), has_children: true };
         assert_eq!(member_ids(&tree().excluding(&earlier), &all), [3, 4, 2]);
     }
 

@@ -10,7 +10,8 @@ use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::run::children::Children;
-use crate::cli::run::process_tree::ProcessTree;
+use crate::cli::run::log_line;
+use crate::cli::run::process_tree::{EarlierProcesses, ProcessTree};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::watchdog_ipc::WatchdogProcess;
 use crate::cli::signals::{FORWARDED_SIGNALS, Signals, is_termination};
@@ -41,11 +42,17 @@ impl RunSetup {
         // Children that this process already has, as after an `exec` by a shell, do not belong to
         // the command. An empty list means that listing failed, which is fatal where scans are the
         // only way to follow orphans.
-        let earlier_processes = platform().processes();
-        if earlier_processes.is_empty() && !platform().can_adopt_orphans() {
-            return Err(CliError::node(
-                "cannot list processes with /bin/ps, so the command could not be supervised",
-            ));
+        let earlier_processes = EarlierProcesses::scan();
+        if earlier_processes.listed.is_empty() {
+            if !platform().can_adopt_orphans() {
+                return Err(CliError::node(
+                    "cannot list processes with /bin/ps, so the command could not be supervised",
+                ));
+            }
+            log_line(
+                "cannot list processes, so one that leaves the command's process group keeps \
+                 running if the lock is lost; mount a /proc that shows this PID namespace",
+            );
         }
 
         // If the watchdog is killed, this process has to find and stop the command.

@@ -187,6 +187,7 @@ impl<'a> Supervisor<'a> {
                 biased;
                 report = self.setup.watchdog.next(), if self.has_watchdog => match report {
                     Some(WatchdogReport::Paused(signal)) => self.on_pause(signal).await,
+                    Some(WatchdogReport::HungUp) => self.on_hang_up().await,
                     Some(report) => self.on_report(&report),
                     None => self.on_watchdog_exit(lock).await,
                 },
@@ -275,6 +276,7 @@ impl<'a> Supervisor<'a> {
             | WatchdogReport::Started(_)
             | WatchdogReport::NotStarted(..)
             | WatchdogReport::TerminalReturned
+            | WatchdogReport::HungUp
             | WatchdogReport::Paused(_) => {}
         }
     }
@@ -365,6 +367,20 @@ impl<'a> Supervisor<'a> {
         {
             self.permission_warning.warn_once(&self.tree.names());
         }
+    }
+
+    /// Handles a SIGHUP to the command's group. A terminal that closes signals only its foreground
+    /// group, so this process gets no signal if the command has the terminal.
+    async fn on_hang_up(&mut self) {
+        // After a cancellation, the signal may be the one that this process has forwarded.
+        if self.is_canceled || self.setup.terminal.is_none() {
+            return;
+        }
+
+        // SIGHUP can arrive slightly before the terminal is closed. The wait is here, because the
+        // next report may be the command's exit, which must count as a cancellation.
+        sleep(BRIEF_WAIT).await;
+        self.check_terminal().await;
     }
 
     /// Terminates the tree if the recent SIGHUP turns out to have come from a closing terminal.
@@ -523,6 +539,9 @@ impl<'a> Supervisor<'a> {
     /// If the command stopped because it needs the terminal and this process has it, the terminal
     /// is handed over. Otherwise this process suspends itself too, so that the parent shell regains
     /// control.
+    ///
+    /// The command keeps the terminal. If a later stage of the pipeline, such as `less`, then reads
+    /// from it, the kernel suspends the job, and the lock is lost unless the user resumes it in time.
     async fn on_pause(&mut self, signal_number: i32) {
         // SIGSTOP does not come from the terminal, so its sender has to resume the command.
         let mut signals = JOB_CONTROL_SIGNALS.into_iter();

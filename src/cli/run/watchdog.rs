@@ -37,9 +37,9 @@ pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(250);
 const SIGNAL_MAX: i32 = 31;
 /// Time after a signal of the terminal in which a SIGSTOP counts as the command's response to it.
 const SELF_STOP_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The signals of Ctrl-C, Ctrl-\ and Ctrl-Z, and of a read or write from the background.
-const TERMINAL_SIGNALS: [Signal; 5] =
-    [Signal::INT, Signal::QUIT, Signal::TSTP, Signal::TTIN, Signal::TTOU];
+/// The signals of a hang-up, of Ctrl-C, Ctrl-\ and Ctrl-Z, and of a read or write from the background.
+const TERMINAL_SIGNALS: [Signal; 6] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// The state of the watchdog process that `oarlock run` starts as the parent of the user's command.
 /// It terminates the command and its descendants if `oarlock run` dies or stops extending the lease
@@ -236,6 +236,11 @@ impl Watchdog {
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
     async fn on_terminal_signal(&mut self, signal: Signal) {
+        if signal == Signal::HUP {
+            self.supervisor.send(&WatchdogReport::HungUp).await;
+            return;
+        }
+
         if matches!(signal, Signal::INT | Signal::QUIT) {
             // The keyboard signals only the foreground group.
             if Terminal::open().is_some_and(|terminal| terminal.is_foreground()) {

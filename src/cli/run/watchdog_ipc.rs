@@ -74,6 +74,8 @@ pub(super) enum WatchdogReport {
     Paused(i32),
     /// The user has pressed Ctrl-C or Ctrl-\ while the command had the terminal.
     Interrupted,
+    /// The command's process group has received SIGHUP, perhaps from a terminal that was closed.
+    HungUp,
     TerminalReturned,
     /// The watchdog is sending SIGTERM to the command.
     Stopping,

@@ -231,16 +231,36 @@ fn command_that_proc_does_not_show_is_stopped() {
     crate::support::requires::require(&[crate::support::requires::MOUNTS]);
     let cluster = Cluster::shared();
 
-    // The second environment has the `/proc` of another PID namespace.
-    for (namespace, setup) in [("--mount", HIDEPID), ("--pid", r#""$@"; exit"#)] {
+    // `oarlock run` inherits `cat` as a child, which waits for the end of its output.
+    let with_earlier_child =
+        format!("exec > >(cat); {}", HIDEPID.replace("setpriv", "exec setpriv"));
+    // This environment has the `/proc` of another PID namespace.
+    let foreign_proc = ("--pid", r#""$@"; exit"#);
+    for (namespace, setup) in [("--mount", HIDEPID), ("--mount", &with_earlier_child), foreign_proc]
+    {
         let mut wrapper = Command::new("unshare");
-        wrapper.args([namespace, "--fork", "sh", "-c", setup, "-", env!("CARGO_BIN_EXE_oarlock")]);
+        wrapper.args([
+            namespace,
+            "--fork",
+            "bash",
+            "-c",
+            setup,
+            "-",
+            env!("CARGO_BIN_EXE_oarlock"),
+        ]);
         wrapper.args(["run", "run/hidden", "--ttl", "1m", "--stop-before", "3s"]);
         wrapper.args(["--at-most", "5s", "--", "python3", "-c", COMMAND]);
-        let output = wrapper.env("OARLOCK_ENDPOINTS", cluster.api(1)).output();
-        let output = output.expect("the command starts");
+        wrapper
+            .env("OARLOCK_ENDPOINTS", cluster.api(1))
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = wrapper.spawn().expect("the command starts");
+        eventually("`oarlock run` exits", || child.try_wait().expect("the process is polled"));
+        let output = child.wait_with_output().expect("the output is read");
 
         assert_eq!(output.status.code(), Some(124), "{namespace}: {output:?}");
+        let is_warned = text(&output.stderr).contains("cannot list processes");
+        assert_eq!(is_warned, namespace == "--pid", "{namespace}: {output:?}");
         // On a slow host, SIGTERM can end Python while it starts.
         let stdout = text(&output.stdout);
         assert!(["started\ntold\n", ""].contains(&stdout.as_str()), "{namespace}: {output:?}");

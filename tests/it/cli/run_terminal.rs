@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::{Child, Stdio};
 
-use crate::cli::run::{pid, text};
+use crate::cli::run::{is_held, pid, text};
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::shared_cluster::SharedCluster;
 use crate::support::signals::with_default_signals;
@@ -56,4 +56,21 @@ fn ctrl_c_after_prompt_stops_command_despite_exit_code_0() {
     type_keys(&mut terminal, "\x03");
     let shown = final_screen(terminal);
     assert!(shown.contains("run/interrupted is in lock-delay"), "{shown}");
+}
+
+#[test]
+fn hang_up_after_prompt_stops_command_despite_exit_code_0() {
+    let cluster = Cluster::shared();
+    let command = "trap \"exit 0\" HUP; read line; echo $$ > hung-up; while :; do sleep 0.05; done";
+    // The session leader is a script, which forwards no signal.
+    let script = format!("$OARLOCK run run/hung-up --lock-delay 5m -- sh -c '{command}'; true");
+    let mut terminal = start_in_terminal(&cluster, &script);
+    type_keys(&mut terminal, "yes\n");
+    pid(&cluster.dir.path().join("hung-up"));
+
+    terminal.kill().expect("the terminal is closed");
+    terminal.wait().expect("the terminal exits");
+    eventually("the lock is released", || (!is_held(&cluster, "run/hung-up")).then_some(()));
+    let lock = cluster.retry_request("GET", "/v1/locks/run/hung-up", "").body;
+    assert!(lock["lock_delay_ms"].as_u64() > Some(0), "the lock is in lock-delay: {lock}");
 }
