@@ -9,7 +9,7 @@
 //! |---|---|
 //! | with a reset, or after [`HALF_CLOSE_WINDOW`] without data | cancelled |
 //! | while the node catches up after a process pause, so the timing is unknown | cancelled |
-//! | right after a Redis command, while an earlier one has waited for 250 ms | cancelled |
+//! | right after other data, while a request has waited for [`HALF_CLOSE_WAIT_MAX`] | cancelled |
 //! | right after the request | served |
 //! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
 //!
@@ -41,6 +41,13 @@ use super::protocol::ClientStream;
 /// Tools that half-close do so within a few milliseconds, while the shortest timeout of common
 /// clients is 100 ms.
 const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(75);
+
+/// EOF is a disconnect if a request has waited this long, even if more data has just arrived.
+///
+/// Threads that share a connection keep sending until it is closed, which would look like a
+/// half-close. The time is long enough for the last commands of a script that pipes into `nc -N`,
+/// unless the script writes faster than the cluster commits.
+const HALF_CLOSE_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Tracks whether the client of one connection is still connected. Clones share the state.
 #[derive(Debug, Clone, Default)]
@@ -177,6 +184,14 @@ impl Client {
                 "client disconnected before reading the response to a request that may have \
                  acquired a lock"
             );
+        }
+    }
+
+    /// Treats the EOF that has just been read as a disconnect, if a complete request has waited for
+    /// too long. Only the protocol knows since when that is.
+    pub(crate) fn cancel_if_overdue(&self, waits_since: Option<Instant>) {
+        if waits_since.is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WAIT_MAX) {
+            self.cancel();
         }
     }
 

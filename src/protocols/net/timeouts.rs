@@ -50,6 +50,8 @@ pub(crate) struct TimeoutStream {
     write_timeout: WriteTimeoutMode,
     /// Input that was read from the socket but has not been consumed yet.
     read_ahead: Vec<u8>,
+    /// Since when a request has run without needing more input from the socket.
+    waits_since: Option<Instant>,
 }
 
 impl TimeoutStream {
@@ -64,6 +66,7 @@ impl TimeoutStream {
             write_timer: None,
             write_timeout: WriteTimeoutMode::default(),
             read_ahead: Vec::new(),
+            waits_since: None,
         }
     }
 
@@ -154,9 +157,13 @@ impl TimeoutStream {
             let mut stack_buffer = [const { MaybeUninit::uninit() }; READ_BYTES];
             let mut buffer = ReadBuf::uninit(&mut stack_buffer);
             if Pin::new(&mut self.stream).poll_read(context, &mut buffer).is_pending() {
+                self.waits_since.get_or_insert_with(Instant::now);
                 break;
             }
             self.read_ahead.extend_from_slice(buffer.filled());
+            if self.client().is_eof() {
+                self.client().cancel_if_overdue(self.waits_since);
+            }
         }
 
         if self.client().is_abandoned() { Poll::Ready(()) } else { Poll::Pending }
@@ -174,6 +181,8 @@ impl AsyncRead for TimeoutStream {
         // Input that was read ahead precedes the input that is still in the socket.
         let filled_before = buffer.filled().len();
         let result = if self.read_ahead.is_empty() {
+            // Nothing waits while the protocol needs more input, such as the rest of a body.
+            self.waits_since = None;
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
             let length = self.read_ahead.len().min(buffer.remaining());

@@ -6,7 +6,6 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -14,10 +13,6 @@ use tokio::time::Instant;
 
 use crate::net::disconnect::WatchedStream;
 
-/// EOF is a disconnect if a command has waited this long, even if another one has just arrived.
-/// Threads that share a connection keep sending until it is closed, which would look like a
-/// half-close. The time is long enough for the last commands of a script that pipes into `nc -N`.
-const HALF_CLOSE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Buffer size for one read.
 pub(super) const READ_BYTES: usize = 16 * 1024;
 /// Maximum input that is buffered while replies are pending. The rest stays in the socket.
@@ -73,10 +68,7 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
     .await;
 
     // The input has ended.
-    let ended_at = Instant::now();
-    if batch_waits_since.is_some_and(|since| ended_at >= since + HALF_CLOSE_WAIT_MAX) {
-        stream.client().cancel();
-    }
+    stream.client().cancel_if_overdue(batch_waits_since);
     std::future::pending().await
 }
 

@@ -74,6 +74,33 @@ async fn client_half_closed_with_its_request_gets_lock_after_election() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn close_right_after_pipelined_input_is_a_disconnect() {
+    for request in acquires() {
+        let node = Node::new();
+        let mut client = node.without_leader(&request).await;
+        sleep(Duration::from_millis(400)).await;
+        client.write_all(b"\r\n").await.expect("the write succeeds");
+        drop(client);
+        node.elect().await;
+        assert_eq!(node.service.node_state().totals.leases_held, 0, "{request}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn half_close_after_slow_body_is_no_disconnect() {
+    for request in acquires() {
+        let node = Node::new();
+        let (start, rest) = request.split_at(request.len() - 5);
+        let mut client = node.without_leader(start).await;
+        sleep(Duration::from_millis(400)).await;
+        client.write_all(rest.as_bytes()).await.expect("the write succeeds");
+        client.shutdown().await.expect("the sending side is closed");
+        node.elect().await;
+        assert_ne!(node.service.node_state().totals.leases_held, 0, "{request}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn release_is_applied_despite_disconnect() {
     for way in [0, 1] {
         let node = Node::new();
