@@ -52,6 +52,13 @@ impl From<ServiceError> for Reply {
     }
 }
 
+pub(super) fn closed_too_early() -> Reply {
+    Reply::error(
+        "LOADING not applied, because the client closed its side of the connection while commands \
+         were waiting; read the replies before closing, as redis-cli --pipe does",
+    )
+}
+
 pub(super) fn unauthenticated() -> Reply {
     Reply::error("NOAUTH Authentication required.")
 }

@@ -44,8 +44,9 @@ const WRITES_MAX: usize = 1_024;
 /// Maximum number of keys per read. Each may carry 64 KiB, and a response between nodes is limited
 /// to 16 MiB. A command with more keys uses multiple reads, and is then not atomic.
 const READS_MAX: usize = 128;
-/// Maximum total size of the values in one request to the leader.
-const BYTES_MAX: usize = 1024 * 1024;
+/// Maximum total size of the names and values of multiple writes in one request to the leader. A
+/// disconnect cannot stop a request during its transfer, so that must be short even on a slow link.
+const BYTES_MAX: usize = 32 * 1024;
 /// Once the pending replies exceed this size, they are sent before the next command starts.
 const SEND_AFTER_BYTES: usize = 1024 * 1024;
 
@@ -250,9 +251,17 @@ impl Session {
         if self.withholds(reply) {
             return;
         }
+        let code = error::code(reply);
         let latency = self.shared.clock.time().saturating_sub(self.started);
-        self.shared.service.observer().replied(error::code(reply), latency);
-        reply.write(self.info.version, out);
+        self.shared.service.observer().replied(code, latency);
+
+        // The service reports a cancelled write as a missing leader. That would mislead a client
+        // that has only half-closed its connection, and still reads.
+        if code == "LOADING" && self.request.is_cancelled() {
+            error::closed_too_early().write(self.info.version, out);
+        } else {
+            reply.write(self.info.version, out);
+        }
     }
 
     /// Decides how a command is executed. A plain read or write is also counted toward the quota.
@@ -563,7 +572,7 @@ impl Batch {
                 self.reads.is_empty()
                     && self.writes.len() < WRITES_MAX
                     && !ops.iter().any(|op| self.is_script_key(&op.name))
-                    && self.written_bytes + payload_bytes(ops) <= BYTES_MAX
+                    && self.written_bytes + size_in_bytes(ops) <= BYTES_MAX
             }
             Plan::Read(names, _) => {
                 self.writes.is_empty() && self.read_key_count + names.len() <= READS_MAX
@@ -586,7 +595,7 @@ impl Batch {
         if let Some(name) = self.last_script_key().cloned() {
             self.script_keys.insert(name);
         }
-        self.written_bytes += payload_bytes(&write.ops);
+        self.written_bytes += size_in_bytes(&write.ops);
         self.writes.push(write);
     }
 
@@ -602,6 +611,6 @@ fn pipeline_too_large() -> Reply {
     Reply::error("LOADING the preceding replies in this pipeline are too large; retry the command")
 }
 
-fn payload_bytes(ops: &[TxnOp]) -> usize {
-    ops.iter().map(TxnOp::payload_bytes).sum()
+fn size_in_bytes(ops: &[TxnOp]) -> usize {
+    ops.iter().map(|op| op.name.as_str().len() + op.payload_bytes()).sum()
 }

@@ -2,6 +2,7 @@
 
 use oarlock_service::replicator::Leadership;
 
+use super::large_values::command;
 use super::*;
 
 /// Duration of a typical failover.
@@ -148,9 +149,31 @@ async fn close_of_busy_connection_is_a_disconnect() {
         }
         busy.0.shutdown().await.expect("the sending side is closed");
 
-        busy.read_until_closed().await;
+        let replies = busy.read_until_closed().await;
+        assert!(replies.contains("the client closed its side"), "{replies}");
         other.assert_replies("get k\r\n", "$1\r\na\r\n").await;
     }
+}
+
+/// A single request to the leader could spend a second on a slow link, and nothing would stop it.
+#[tokio::test(start_paused = true)]
+async fn disconnect_stops_rest_of_large_pipeline() {
+    let node = node();
+    let mut other = node.connect();
+    other.assert_replies("set k a nx\r\n", "+OK\r\n").await;
+    node.solo.delay_commits(Duration::from_millis(300));
+
+    // The node parses the writes and the release together, while the first command runs.
+    let mut client = node.connect();
+    client.send(b"incr slow\r\n").await;
+    sleep(Duration::from_millis(1)).await;
+    let large_writes = command(&["set", "large", &"x".repeat(15_000)]).repeat(3);
+    client.send((large_writes + "del k\r\n").as_bytes()).await;
+    sleep(Duration::from_millis(450)).await;
+    drop(client);
+
+    sleep(Duration::from_secs(2)).await;
+    other.assert_replies("exists large\r\nget k\r\n", ":1\r\n$1\r\na\r\n").await;
 }
 
 /// A script that pipes into `nc -N` writes blocks, which can end within a command.
