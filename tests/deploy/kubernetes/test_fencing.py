@@ -83,7 +83,9 @@ class Fencing(ShopTest):
         self.shell(deploy)
         first = self.token()
         self.shell(deploy.replace("./chart", "./chart --set image=web:2"))
-        upgrade = f"helm upgrade web ./chart --namespace shop --set-string oarlockToken={first}"
+        # The recipe's `kubectl annotate` shares the annotation, so Helm 4 would stop at a conflict
+        # before it reaches the policy.
+        upgrade = f"helm upgrade web ./chart --namespace shop --force-conflicts --set-string oarlockToken={first}"
         self.assertIn(STALE, self.shell.fails(upgrade))
         self.assertIn(STALE, self.shell.fails("helm rollback web 1 --namespace shop"))
         self.assertEqual(self.image(), "web:2")
