@@ -472,7 +472,7 @@ mod tests {
     fn process_tree_lists_parents_first_and_skips_excluded() {
         let earlier = table(&[(6, ROOT, 6)]);
         let all = table(&[(2, 4, 2), (3, ROOT, 3), (4, 3, 3), (5, 9, 5), (6, ROOT, 6), (7, 6, 6)]);
-        let earlier = EarlierProcesses { listed: earlier.to_vec(), has_children: true };
+        let earlier = EarlierProcesses { listed: earlier, has_children: true };
         assert_eq!(member_ids(&tree().excluding(&earlier), &all), [3, 4, 2]);
     }
 
