@@ -229,6 +229,10 @@ async fn respond(
     mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> Option<Ending> {
     let mut requests = requests.into_iter();
+    input.start_batch();
+    // The client awaits these replies together. Once one call has timed out, the later ones fail
+    // immediately, instead of each taking another timeout.
+    session.request.begin_series();
 
     // Each round executes commands until their replies must be sent. Most batches need one round.
     let must_close = loop {

@@ -28,9 +28,16 @@ pub(super) struct InputBuffer {
     pub(super) is_unauthenticated: bool,
     /// Since when `bytes` have waited for the running batch.
     pub(super) waits_since: Option<Instant>,
+    /// Since when the commands of the running batch have waited.
+    batch_waits_since: Option<Instant>,
 }
 
 impl InputBuffer {
+    /// Starts a batch, whose commands may already have waited behind the previous one.
+    pub(super) fn start_batch(&mut self) {
+        self.batch_waits_since = self.waits_since.take();
+    }
+
     /// Whether the node reads no further ahead.
     fn is_full(&self) -> bool {
         let bytes_max =
@@ -46,8 +53,6 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
         return std::future::pending().await;
     }
 
-    // The commands of this batch may already have waited behind the previous one.
-    let mut batch_waits_since = input.waits_since.take();
     poll_fn(|context| {
         while let Poll::Ready(result) = poll_read_ahead(stream, input, context) {
             if !matches!(result, Ok(1..)) {
@@ -56,7 +61,7 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
         }
 
         let now = Instant::now();
-        batch_waits_since.get_or_insert(now);
+        input.batch_waits_since.get_or_insert(now);
         if input.is_full() {
             // The node has stopped reading, so the time of an EOF says nothing about the client.
             input.waits_since = None;
@@ -68,7 +73,7 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
     .await;
 
     // The input has ended.
-    stream.client().cancel_if_overdue(batch_waits_since);
+    stream.client().cancel_if_overdue(input.batch_waits_since);
     std::future::pending().await
 }
 

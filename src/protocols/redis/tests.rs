@@ -108,6 +108,20 @@ async fn set_nx_excludes_others_until_delete_or_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_pipeline_sends_replies_while_it_runs() {
+    let node = node();
+    node.solo.delay_commits(Duration::from_millis(300));
+    let mut client = node.connect();
+    client.send("incr n\r\n".repeat(20).as_bytes()).await;
+
+    for count in 1..=20 {
+        let reply = format!(":{count}\r\n");
+        let received = timeout(Duration::from_secs(2), client.assert_receives(&reply, "incr"));
+        received.await.expect("each reply arrives within a client's read timeout");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn pipelined_commands_reply_in_order() {
     let node = node();
     let mut client = node.connect();

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use oarlock_core::command::{Txn, TxnOp};
@@ -49,6 +50,8 @@ const READS_MAX: usize = 128;
 const BYTES_MAX: usize = 32 * 1024;
 /// Once the pending replies exceed this size, they are sent before the next command starts.
 const SEND_AFTER_BYTES: usize = 1024 * 1024;
+/// They are also sent after this time, so that the client of a long pipeline does not time out.
+const SEND_AFTER: Duration = Duration::from_millis(500);
 
 /// The way in which a command is executed.
 enum Route {
@@ -160,23 +163,19 @@ impl Session {
     /// the shutdown has rejected a command.
     ///
     /// It also stops when the replies must be sent, and leaves the other commands in `requests`.
-    /// That is the case when the replies have become large, and before a command that may block.
+    /// That is the case when the replies are large or old, and before a command that may block.
     pub(crate) async fn execute(
         &mut self,
         requests: &mut smallvec::IntoIter<[RawCommand; 1]>,
         out: &mut Vec<u8>,
     ) {
         self.started = self.shared.clock.time();
-        // The client awaits these replies together. Once one call has timed out, the later ones
-        // fail immediately, instead of each taking another timeout.
-        self.request.begin_series();
-
         let mut batch = Batch::default();
         let request_count = requests.len();
 
         // A blocking command must not delay the replies before it, so it runs only as the first
         // command of a call.
-        while out.len() <= SEND_AFTER_BYTES
+        while !self.must_send(out)
             && (requests.len() == request_count || !may_block(requests.as_slice()))
             && let Some(request) = requests.next()
         {
@@ -262,6 +261,12 @@ impl Session {
         } else {
             reply.write(self.info.version, out);
         }
+    }
+
+    /// Whether the pending replies must be sent before the next command starts.
+    fn must_send(&self, out: &[u8]) -> bool {
+        out.len() > SEND_AFTER_BYTES
+            || (!out.is_empty() && self.shared.clock.time() >= self.started + SEND_AFTER)
     }
 
     /// Decides how a command is executed. A plain read or write is also counted toward the quota.
