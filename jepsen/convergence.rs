@@ -52,7 +52,7 @@ impl Cluster {
             leases.extend(hold(&client, name, at).await.map_err(|why| format!("{name}: {why}"))?);
         }
         let before = self
-            .wait_for_convergence(names)
+            .wait_for_lasting_state(names)
             .await
             .map_err(|why| format!("while some are held: {why}"))?;
         for number in 1..=RESTARTS {
@@ -83,6 +83,19 @@ impl Cluster {
             self.launch_if_down(node)?;
         }
         self.wait_ready().await
+    }
+
+    /// Waits for a common state in which nothing can expire. A shared lock or a semaphore may still
+    /// have a lease that the workload has abandoned, beside those that never expire.
+    async fn wait_for_lasting_state(&self, names: &[String]) -> Result<NodeState, String> {
+        for _ in 0..ATTEMPTS_MAX {
+            let state = self.wait_for_convergence(names).await?;
+            if !state.locks.iter().any(can_change_by_itself) {
+                return Ok(state);
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+        Err("a lease or a waiter that the workload has abandoned does not expire".to_owned())
     }
 
     async fn wait_for_convergence(&self, names: &[String]) -> Result<NodeState, String> {
@@ -131,6 +144,12 @@ async fn read_state(client: &Client, names: &[String]) -> Result<NodeState, Clie
 
 fn are_equal(seen: &[NodeState]) -> bool {
     seen.iter().all(|state| state.is_stable && state == &seen[0])
+}
+
+fn can_change_by_itself(lock: &Lock) -> bool {
+    let mut holders = lock.holders.iter();
+    lock.queue_length > 0
+        || holders.any(|holder| holder.remaining_ms.is_some() || holder.in_session)
 }
 
 /// Clears the fields that depend on the time of the read.
