@@ -402,6 +402,7 @@ impl Cluster {
         self.configure(&copy, node, &self.at.moved(node)?, data)?;
         copy.start(self.program(node), StartOptions::default())
             .map_err(|error| format!("start a copy of node {node}: {error}"))?;
+        self.links.set_clone(node, copy.process());
         Ok(copy)
     }
 

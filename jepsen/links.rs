@@ -36,6 +36,14 @@ impl Links {
         }
     }
 
+    /// Registers the process id of a node's clone. The proxies drop the connections of unknown processes.
+    pub(crate) fn set_clone(&self, node: usize, process: Option<u32>) {
+        match self {
+            Self::Proxies(proxies) => proxies.set_clone(node, process),
+            Self::Namespaces(_) | Self::Bare => {}
+        }
+    }
+
     /// Drops everything that `from` sends to `to`.
     pub(crate) fn cut(&self, from: usize, to: usize) -> Result<(), String> {
         match self {

@@ -67,6 +67,8 @@ struct ProxyState {
     /// The rule of each pair, at `from * parties + to`.
     rules: Mutex<Vec<Rule>>,
     processes: Mutex<Vec<Option<u32>>>,
+    /// The node and the process id of the latest clone, which shares the links of its original.
+    clone: Mutex<Option<(usize, u32)>>,
     held: AtomicU64,
 }
 
@@ -115,6 +117,10 @@ impl Proxies {
 
     pub(crate) fn set_process(&self, node: usize, process: Option<u32>) {
         lock(&self.shared.processes)[node] = process;
+    }
+
+    pub(crate) fn set_clone(&self, node: usize, process: Option<u32>) {
+        *lock(&self.shared.clone) = process.map(|process| (node, process));
     }
 
     pub(crate) fn rule(
@@ -237,12 +243,14 @@ impl ProxyState {
             let inode = fields.get(9).filter(|inode| **inode != "0")?;
             fields[1].ends_with(&port).then(|| format!("socket:[{inode}]"))
         })?;
-        let processes = lock(&self.processes).clone();
-        processes.iter().position(|process| {
-            let files = process.and_then(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
-            files.into_iter().flatten().flatten().any(|file| {
+        let owns_socket = |pid: u32| {
+            fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().any(|file| {
                 fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str())
             })
-        })
+        };
+
+        let (processes, clone) = (lock(&self.processes).clone(), *lock(&self.clone));
+        let original = processes.iter().position(|process| process.is_some_and(owns_socket));
+        original.or_else(|| clone.filter(|(_, pid)| owns_socket(*pid)).map(|(node, _)| node))
     }
 }
