@@ -290,7 +290,8 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
             &[("GET", "List access tokens, without their secrets"), ("POST", "Create an access token")],
         ),
         // Public, because no administrator exists yet. The handler accepts only local users of the
-        // node's host.
+        // node's host. `for_administration` restricts the route to the administration listener, if
+        // the node has one, as `ADMINISTER` does for the other routes.
         (
             Route::new("/v1/tokens/init", &[]).for_administration(),
             post(tokens::init),
@@ -320,6 +321,9 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
 }
 
 /// Probes, metrics and static content. A route without actions (`&[]`) is public.
+///
+/// `for_administration` requires no further permission. It restricts a route to the administration
+/// listener, if the node has one, and serves the route even above the connection limit.
 #[rustfmt::skip]
 fn node_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
@@ -450,7 +454,10 @@ impl Api {
 }
 
 /// The middleware of every route. Runs the handler if the request is authorized, adds the
-/// `Oarlock-Leader` header and an error's feature level, and records metrics and the trace.
+/// `Oarlock-Leader` header, and records metrics and the trace.
+///
+/// It also adds the cluster's feature level to `bad-request` and `not-upgraded` errors, so that a
+/// client can tell an invalid request from one that the cluster is too old to support.
 async fn run_route(State(route): State<Route>, mut request: HttpRequest, next: Next) -> Response {
     let stopwatch = Stopwatch::start();
     // `Api::handle` adds this extension to every request.

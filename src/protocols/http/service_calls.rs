@@ -144,6 +144,8 @@ impl App {
         let mut abort_delay = Some(self.client.delay_abort());
         self.client.wait_for_eof().await;
         if !self.is_queued(&waiter).await {
+            // There is no waiter to report yet, so a hold stream may be dropped now. Any other
+            // request survives a half-close, and runs until it completes or is queued.
             abort_delay = None;
             self.until_waiter_is_queued(&waiter).await;
         }

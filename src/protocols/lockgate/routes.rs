@@ -97,6 +97,9 @@ impl Lockgate {
     }
 
     /// Parses the body and runs the operation of the route.
+    ///
+    /// The `prefix` of a lock route comes from the URL, and is prepended to the lock name in the
+    /// body. It is `lockgate/NAMESPACE/` or `werf/CLIENT_ID/`.
     async fn dispatch(
         &self,
         route: LockgateRoute,

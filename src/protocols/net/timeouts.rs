@@ -162,6 +162,9 @@ impl TimeoutStream {
             }
             self.read_ahead.extend_from_slice(buffer.filled());
             if self.client().is_eof() {
+                // EOF right after data looks like a half-close, whose client still reads the
+                // response. If a request has been pending for `HALF_CLOSE_WAIT_MAX` (measured from
+                // `waits_since`), the client has given up instead, so cancel its requests.
                 self.client().cancel_if_overdue(self.waits_since);
             }
         }
@@ -181,7 +184,10 @@ impl AsyncRead for TimeoutStream {
         // Input that was read ahead precedes the input that is still in the socket.
         let filled_before = buffer.filled().len();
         let result = if self.read_ahead.is_empty() {
-            // Nothing waits while the protocol needs more input, such as the rest of a body.
+            // `waits_since` measures how long the client has waited for a response, so that
+            // `poll_abandoned` can tell a disconnect from a half-close. Here the node waits for the
+            // client instead, for example for the rest of a body. Reading buffered input does not
+            // reset the time, because the client has already sent that input and is still waiting.
             self.waits_since = None;
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {

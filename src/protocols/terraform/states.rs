@@ -60,7 +60,8 @@ impl Backend<'_> {
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
-        // The owner is Terraform's `Who`, followed by the CI run and the subject of any JWT.
+        // The owner is Terraform's `Who`, followed by the CI run and the subject of any JWT. `Who`
+        // is `user@host`, so `owner` need not append the client's address to identify the machine.
         let client_address = None;
         let owner = with_subject(owner(&info.who, client_address), &request.caller);
 

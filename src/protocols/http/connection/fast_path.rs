@@ -87,7 +87,9 @@ impl FastPath<'_> {
             };
             let request_length = request.length;
 
-            // Keep reading while the request runs, to detect that its client has disconnected.
+            // Mark the connection as busy, which exempts it from the idle timeout and from
+            // eviction. Keep reading while the request runs, to detect that its client has
+            // disconnected.
             self.app.client.start_request();
             let result = {
                 // No other request shares the connection, so a waiting acquire blocks nothing.
@@ -95,7 +97,8 @@ impl FastPath<'_> {
                 let handler = pin!(handle_request(self.app, self.peer, &request, may_wait));
                 unless_abandoned(handler, |context| self.stream.poll_abandoned(context)).await
             };
-            // The client has disconnected, so nobody would read a response.
+            // The client has disconnected, so nobody would read a response. The connection closes,
+            // and need not be marked as idle again.
             let Some(result) = result else { return Ok(NextMode::Closed) };
             self.app.client.end_request();
 
@@ -178,6 +181,8 @@ pub(crate) async fn write_error(
     must_close: bool,
     output: &mut Vec<u8>,
 ) -> bool {
+    // Some errors report the cluster's feature level, so that a client can tell an invalid request
+    // from one that the cluster is too old to support.
     let (head, body) = error.with_feature_level(&app.service).into_response().into_parts();
     let _ = write!(output, "HTTP/1.1 {}\r\n", head.status);
     // `write_rest` writes the `Connection` header, so skip it here.

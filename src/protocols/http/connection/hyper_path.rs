@@ -204,7 +204,9 @@ async fn handle(
         return Ok(response);
     }
 
-    // A watch or a hold never ends by itself, so even a half-close must end it.
+    // The event stream of a GET is a watch or a hold, which never ends by itself, so even a
+    // half-close must end it. The stream of a POST is an acquire, whose client may half-close and
+    // still read an immediate grant.
     if is_get && sse::is_stream(&response) {
         client.abort_on_eof();
     }

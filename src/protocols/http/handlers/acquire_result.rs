@@ -46,7 +46,8 @@ impl AcquireContext {
             Vec::new()
         };
 
-        // These options only serve to explain a rejection.
+        // The options only serve to explain a rejection. `bypass` tells which freezes do not block
+        // the request, and `pipeline` is the CI pipeline in which to look for a newer build.
         let acquire = match &command.operation {
             Operation::Acquire(acquire) => Some(acquire),
             _ => None,
@@ -138,6 +139,8 @@ async fn acquire_error(
             let build = app.service.superseding_build(ended, context.pipeline.as_ref()).await;
             return ApiError::lease_gone(ended).superseded_by(build);
         }
+        // A scheduled job runs once in each period, called a tick. Another start of the job has
+        // already been granted this tick, and `run` describes that start.
         Rejection::TickTaken { name, run } => {
             let error = ApiError::from_rejection(&rejection, now);
             return ticks::explain_taken_tick(app, error, name, run).await;
@@ -160,7 +163,8 @@ async fn acquire_error(
     // describes only one lock.
     let error = error.with_frozen_or_kept(context.frozen_or_kept(app, &contention.name));
 
-    // Tell the client if only the last holder's minimum hold time keeps the lock closed.
+    // Tell the client if only the last holder's minimum hold time keeps the lock closed. If the
+    // request starts a scheduled `job`, report instead whether another run of the job is the cause.
     let is_in_min_hold = is_in_min_hold(app, contention).await;
     match &context.job {
         Some(job) => job.explain_held(app, error, contention, is_in_min_hold, now).await,

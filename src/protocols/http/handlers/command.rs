@@ -95,13 +95,14 @@ pub(crate) async fn many(
     let holder = holder_fields::holder(app, &options, fields)?;
 
     let acquire = acquire_many(app, request, idempotency_key).await?;
-    // The named holder and `once` (the start of a scheduled job) are options too, so without
-    // options there is nothing to add.
+    // The named holder and `once` are options too, so without options there is nothing to add.
     if options == wire::Terms::default() {
         return Ok(acquire.into());
     }
 
     let acquire = with_extras(acquire, &options, holder)?;
+    // With `once`, `finish` makes the acquire the start of a scheduled job. It also adds a missing
+    // request id for a named holder's persistent leases, so that a retry is recognized.
     Ok(finish(app, acquire, options.once)?.into())
 }
 
@@ -200,6 +201,8 @@ fn with_extras(
     wire_options: &wire::Terms,
     holder: Option<AsHolder>,
 ) -> Result<Acquire, ApiError> {
+    // A take-over revokes the current holders, and is valid only for a single lock. `any_count` is
+    // how many of the listed locks an `any` request acquires, so it cannot exceed their number.
     let lock_count = acquire.claims().len();
     let options = options_of(wire_options)?;
     let take_over = holder_fields::take_over(wire_options, lock_count)?;
@@ -279,6 +282,8 @@ fn options_of(options: &wire::Terms) -> Result<AcquireOptions, ApiError> {
         (None, None) => None,
     };
 
+    // `build` is a CI build number, by which a newer build supersedes older ones. `pipeline` only
+    // limits that comparison to the builds of one CI pipeline, so it has no meaning alone.
     if options.pipeline.is_some() && options.build.is_none() {
         return Err(ApiError::bad_request("`pipeline` requires `build`"));
     }

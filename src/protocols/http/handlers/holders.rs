@@ -83,6 +83,8 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
     }
 
     let release = ReleaseHolder { holder, lock, only_abandoned: params.abandoned, request_id };
+    // `running_commands` counts the ended leases under which a command was still running. The
+    // response reports the count, because those commands have now lost their lock.
     let (ended, running_commands) = request.app.propose(typed::release_holder(release)).await?.body;
 
     let mut released = wire::HolderReleased::default();

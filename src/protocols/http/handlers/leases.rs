@@ -70,6 +70,7 @@ pub(crate) async fn inspect(request: ApiRequest) -> Result<Response, ApiError> {
                 lease_id: lease_id.to_string(),
                 lock: name.to_string(),
                 owner: owner.to_string(),
+                // A waiter is reported without a semaphore's permit count and limit.
                 mode: translate::mode(*mode).0,
                 position: *position,
                 waiting_ms: *waiting_ms,

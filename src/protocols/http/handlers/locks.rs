@@ -60,7 +60,8 @@ pub(crate) async fn acquire(
 
     // A connection that other requests share allows only a short wait, after which the request must
     // be able to move to its own connection. Otherwise its wait is removed. A background request
-    // keeps its `wait_ms`, so that the invalid combination is still rejected.
+    // waits until its named holder expires, so a positive `wait_ms` is an error there. The field is
+    // kept in that case, so that `command::one` rejects it.
     let is_background = params.terms.background == Some(true);
     let may_wait = may_wait
         && (!app.is_multiplexed

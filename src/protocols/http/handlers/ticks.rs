@@ -18,9 +18,10 @@ use crate::http::wire::error::ApiError;
 /// and ends before the next one.
 pub(crate) fn schedule(app: &App, acquire: &mut Acquire, once: wire::Once) -> Result<(), ApiError> {
     let period = Period::new(once.period_ms)?;
-    // A start that finds the lock taken is skipped. Clients send a wait of one millisecond only so
-    // that the cluster records the rejection, and a delayed copy of the request cannot get the
-    // lock.
+    // The state machine has separate rules for scheduled jobs and for named holders (`as`), and
+    // cannot apply both to one request. A start also never waits: if the lock is taken, the start
+    // is skipped. Clients send a wait of one millisecond only so that the cluster records the
+    // rejection, and a delayed copy of the request cannot get the lock.
     if acquire.holder().is_some() || acquire.wait.ms() > 1 {
         return Err(ApiError::bad_request(
             "`once` cannot be combined with `as`, or with a `wait_ms` above 1",
@@ -96,15 +97,17 @@ impl ScheduledJob {
             return error;
         }
 
-        // Clients of earlier releases record no tick, and use a minimum hold time instead, the
-        // cooldown. That time either closes the lock after the run, or belongs to a run that still
-        // holds it.
+        // Clients of earlier releases record no tick, and set a minimum hold time of 90 % of the
+        // period instead, the cooldown. It either closes the lock after the run, or belongs to a
+        // run that still holds the lock. `is_in_min_hold` is true for any client's minimum hold, so
+        // the cooldown checks must confirm, by a marker or by its length, that a run set it.
         let is_run = match contention.closed_until {
             Some(until) => is_in_min_hold && self.is_in_cooldown(app, until.ms_since(now)).await,
             None => {
                 app.service.running_min_hold_ms(&self.name).is_some_and(|ms| self.is_cooldown(ms))
             }
         };
+        // `in_shortest_hold` is the wire name for "in its minimum hold time".
         if is_run { error.in_shortest_hold() } else { error }
     }
 

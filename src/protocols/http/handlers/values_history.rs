@@ -83,6 +83,7 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
         lock: lock.to_string(),
         grants,
         next: page.next.map(|token| token.0),
+        // The note states the retention limits, because older grants may be missing.
         note: NOTE.to_owned(),
     };
     Ok(json_response(&wire::Aged { body, staleness_ms }))

@@ -122,6 +122,8 @@ fn describe_obstacles(
     // During a lock-delay, holders and waiters are mentioned only if there are any.
     let is_delayed = delay_ms.is_some();
     if contention.holder_count > 0 || !is_delayed {
+        // `is_reserved` means that the first holder's lease needs no renewals and cannot be
+        // extended by one, so its remaining time is shown without "unless renewed".
         parts.push(describe_holders(contention, now, context.is_reserved));
     }
     // A job that has failed may keep its lock, until somebody releases it.
