@@ -96,6 +96,8 @@ impl LimitMetrics {
                 &["of"],
                 "Total lifetime of a certificate, CA or CRL of this node, in seconds",
             ),
+            // This is not a metric. `set_clients` stores the seconds until each client certificate
+            // expires here, and each scrape copies them into `clients`.
             clients_left_s: Mutex::default(),
         }
     }
@@ -120,6 +122,8 @@ impl LimitMetrics {
             self.limit_used.get_or_create(&[("limit", *limit)]).set(utilization.used);
             self.limit_max.get_or_create(&[("limit", *limit)]).set(utilization.limit);
         }
+        // `usage` has each identity's use of shared resources, such as locks and connections, with
+        // its quotas and its number of rejections.
         self.identities.update(&state.usage);
         // Short-lived credentials are only counted. The others report the seconds until expiry.
         self.short_lived.set(state.credentials.short_lived as u64);

@@ -216,8 +216,11 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Returns a future that completes when the leaf certificate of `chain` expires or is revoked.
-    /// Returns `None` if its validity cannot be parsed, in which case the connection must be
+    /// Turns this subscription to reloads of the TLS files into a future that completes when the
+    /// validity of the leaf certificate of `chain` is over: when it expires, or when a reloaded CRL
+    /// revokes it.
+    ///
+    /// Returns `None` if the validity period cannot be parsed, in which case the connection must be
     /// rejected.
     pub fn over(
         mut self,

@@ -71,6 +71,7 @@ impl AuditFile {
             sidecar,
             head: Head::default(),
             lost_lines: None,
+            // A failed write sets this to the range of log entries whose lines it could not add.
             missing: None,
             rotation: None,
         };

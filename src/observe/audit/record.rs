@@ -179,6 +179,7 @@ impl AuditRecord {
 
         if let Some(jwt) = request.jwt {
             record.subject.clone_from(&jwt.subject);
+            // `run` identifies the CI run, job or pod for which the JWT was issued.
             record.run.clone_from(&jwt.run);
         }
         record.token = summary.token;
@@ -349,6 +350,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
                 Some(reason) => ("take-over", reason),
                 None => ("override", info.overrides?),
             };
+            // Only other commands can lack an owner, so this `?` never returns.
             let mut record = AuditRecord::new(action).by(info.owner?).on(info.locks());
 
             // If it does both, the reason for the override goes into the detail.

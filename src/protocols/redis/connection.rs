@@ -71,6 +71,8 @@ impl Redis {
         }
 
         let mut session = Box::pin(Session::new(self.0, peer)).await;
+        // `client` tracks whether the peer is still connected. The stream reports EOF and read
+        // errors to it, so that a disconnect cancels the running commands.
         let mut stream = WatchedStream::new(stream, session.client.clone());
         let registration = Arc::clone(session.registration());
 
@@ -229,6 +231,8 @@ async fn respond(
     mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> Option<Ending> {
     let mut requests = requests.into_iter();
+    // These commands may have waited behind the previous batch. That time counts when `read_ahead`
+    // decides whether an EOF comes from a client that has given up waiting.
     input.start_batch();
     // The client awaits these replies together. Once one call has timed out, the later ones fail
     // immediately, instead of each taking another timeout.
@@ -382,7 +386,9 @@ async fn next_batch<S: AsyncRead + Unpin>(
             return Ok(ParsedBatch { requests, protocol_error: Some(error) });
         }
 
-        // The buffer has no complete command, so nothing in it waits for the node.
+        // `read_ahead` uses the time that commands have waited to decide whether an EOF comes from
+        // a client that has given up. The buffer has no complete command, so it is the node that
+        // waits for the client, and this time must not count.
         input.waits_since = None;
 
         // Clients keep idle connections open for hours, so only a partial command has a deadline.

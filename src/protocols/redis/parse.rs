@@ -57,7 +57,9 @@ impl Parser {
     /// After an error the connection must be closed, because the start of the next command is
     /// unknown.
     pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
-        // Find the start of a command. Empty arrays and empty lines are skipped.
+        // Find the start of a command. Empty arrays and empty lines are skipped: `start_array` and
+        // `inline_command` remove them from `buffer`. Between commands, `offset` is therefore 0,
+        // and `unparsed` is the whole buffer.
         while !self.is_mid_command() {
             let unparsed = self.unparsed(buffer);
             match unparsed.first() {

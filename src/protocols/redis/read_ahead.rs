@@ -47,6 +47,11 @@ impl InputBuffer {
 }
 
 /// Keeps reading while a batch executes, so that a disconnect is detected. Never returns.
+///
+/// The stream takes an EOF right after data for a half-close, after which the client still reads
+/// its replies. But threads that share a connection keep sending until one of them times out and
+/// closes it. An EOF therefore also cancels the running batch if the batch is overdue, which means
+/// that its commands have waited for `HALF_CLOSE_WAIT_MAX`.
 pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuffer) -> Infallible {
     // The end of the input is judged only once, when it arrives.
     if stream.client().is_eof() {
@@ -60,6 +65,8 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
             }
         }
 
+        // `batch_waits_since` is the start of the wait of the running batch. `waits_since` is the
+        // same for any input that is buffered behind it, and the next batch inherits that time.
         let now = Instant::now();
         input.batch_waits_since.get_or_insert(now);
         if input.is_full() {

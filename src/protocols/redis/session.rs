@@ -206,6 +206,7 @@ impl Session {
         // `client` tracks disconnects and process pauses, after which a command may be obsolete.
         let client = Client::new(&shared.service.pauses, &peer.slot);
         let mut session = Self {
+            // This label is displayed as the owner of the locks that the client acquires.
             owner: owner("redis client", Some(peer.address)),
             registration: shared.clients.add(id, peer.address, peer.local_address, client.clone()),
             // The caller is anonymous at first. The deadline is shorter than the timeout of common
@@ -221,6 +222,8 @@ impl Session {
             // The start time of the current batch of commands. There is none yet.
             started: Duration::ZERO,
             is_closing: false,
+            // The first key access or script sets this. Until then, the client may be in its
+            // handshake, which a stopping node gives time to finish.
             has_started_work: false,
             is_interrupted: AtomicBool::new(false),
             shared,

@@ -233,8 +233,8 @@ impl Session {
                     batch.add_write(PendingWrite::new(ops, reply_kind, request));
                 }
                 Plan::Read(names, read_op) => batch.add_read(names, read_op),
-                // A read-modify-write runs on its own. For PUBLISH, the reply also counts the
-                // subscribers of the other nodes.
+                // A read-modify-write is counted toward the caller's rate quota, and runs on its
+                // own. For PUBLISH, the subscribers of the other nodes are added to the reply.
                 Plan::Compute(..) => {
                     let reply = self.count_and_compute(plan).await;
                     let reply = cluster_wide::add_remote_subscribers(self, &request, reply).await;

@@ -147,8 +147,9 @@ impl Upload {
         let slot = txn_op(value_ref.slot_name()?, Precondition::Free, Mutation::Put(marker));
         let mut commit = vec![set, slot];
 
-        // Chunks are uploaded with a TTL, in case this node fails, and start with the id of their
-        // value. The commit removes each TTL, and fails if a chunk has expired meanwhile.
+        // Chunks are uploaded with a TTL, in case this node fails. The commit removes each TTL, and
+        // fails if a chunk has expired meanwhile. Each chunk starts with the id of its value, which
+        // GET checks so that it never returns the chunks of another value in a reused slot.
         let mut chunks = Vec::new();
         let chunk_ttl = ttl(CHUNK_TTL_MS).unwrap_or(NewTtl::Never);
         let id = value_ref.id.to_string();

@@ -140,7 +140,8 @@ impl Program {
     /// Runs the program once on a new overlay.
     ///
     /// The overlay collects the writes of the script or transaction, so an attempt can be
-    /// abandoned.
+    /// abandoned. An attempt cannot query the leader, so `searches` supplies the results of KEYS
+    /// for the patterns that earlier attempts have requested.
     fn attempt(&self, keys: &KeySnapshot, searches: &Searches, limits: Limits) -> AttemptResult {
         let context = Context {
             database: self.database,
@@ -279,9 +280,11 @@ pub(crate) async fn run(
         // charged to the account of the caller or, if it has none, to this connection.
         work: service.work.start_over_quota(&session.request.caller, Some(session.id)),
         over_quota,
-        // These outlast an attempt: whether one has exceeded the short limits, the CPU time of
-        // those that had to restart for more data, and the results of KEYS.
+        // Attempts start under small limits, which usually avoids a change of threads. Once an
+        // attempt exceeds them, this is set, and the program runs on the work pool instead.
         is_long: AtomicBool::new(false),
+        // These also outlast an attempt: the CPU time of the attempts that had to restart for more
+        // data, and the results of KEYS.
         restarts_cpu_time: Mutex::default(),
         searches: Mutex::default(),
     };
@@ -291,8 +294,9 @@ pub(crate) async fn run(
     let Committed { value: reply, first_token } =
         committed.map_err(|rejection| error::rejected(&rejection))?;
 
-    // The commit cannot check that the results of KEYS were complete, so that is done afterwards. A
-    // key whose fencing token is at least `first_token` did not exist before the commit.
+    // The commit cannot check that the results of KEYS were complete, so that is done afterwards.
+    // If the check fails, the writes remain, and the client gets an error that says so. A key whose
+    // fencing token is at least `first_token` did not exist before the commit.
     let searches = execution.searches().clone();
     Box::pin(searches.verify(session, first_token)).await?;
     Ok(reply)
@@ -350,8 +354,9 @@ impl Execution<'_> {
         };
 
         if let Some(OverQuota { error, live_keys }) = &self.over_quota {
-            // If this node sees none of the keys held, it may only lag behind the leader, so the
-            // probe proves nothing.
+            // `live_keys` counts the declared keys that this node saw held before the first run. If
+            // there were none, the node may only lag behind the leader, so the probe proves
+            // nothing.
             let may_lag = is_probe && *live_keys == 0;
             if !may_lag && !is_upkeep(&keys, &writes) {
                 return Err(error.clone());
@@ -371,8 +376,10 @@ impl Execution<'_> {
         // The program itself never accesses the guard, but the commit must check it.
         writes.unused.retain(|name| !writes.by_name.contains_key(name));
 
-        // `Renews` may be committed in parts if it has too many keys. That is not serializable, so
-        // it is allowed only for a script that reads, or that sets TTLs without depending on any.
+        // `Renews` differs from `Done` only if the keys do not fit into one transaction. The script
+        // then runs on one linearizable read, which suffices if it writes nothing. Its TTL changes
+        // are committed in parts, and two scripts could both replace the same old TTL, so the
+        // script must not have read any TTL.
         let may_be_split = writes.is_empty() || (writes.only_sets_ttls() && !has_read_ttl);
         if self.program.kind == ProgramKind::Script && may_be_split {
             return Ok(TxnDecision::Renews(reply, writes));
@@ -440,7 +447,9 @@ impl Execution<'_> {
             self.is_long.store(true, Ordering::Relaxed);
         }
 
-        // These are the full limits. Over a quota, they grow with the number of held keys instead.
+        // These are the full limits, unless the caller is over its request or CPU quota and may
+        // only renew or release locks. It then gets a share of them that grows with the number of
+        // the program's keys that are held as locks, because one script may renew many locks.
         let job = self.job(keys, self.long_limits(keys));
         let timed_job = move || {
             let started = thread_cpu_time();

@@ -94,7 +94,8 @@ impl Operation {
             Self::Intersect(weights, aggregate, template) => {
                 intersect(names, weights, *aggregate, template, overlay)
             }
-            // The ignored field is the blocking timeout. Waiting is left to the caller.
+            // `keys` are the client's spellings of the lock `names`, because the reply includes the
+            // key of the popped list. The ignored field is the timeout: the caller waits.
             Self::Pop(side, keys, template, _) => pop(*side, names, keys, template, overlay),
             Self::Move((from_side, to_side), template, _) => {
                 let Some(destination) = names.get(1) else { return Ok(Reply::Nil) };
@@ -156,8 +157,11 @@ impl Operation {
 
 /// Pops an item from one list, pushes it to another, and replies with the item.
 ///
-/// `template` creates the destination if it is absent. Errors for the client are `Ok` replies;
-/// `Err` means that a key must be read before the command can run.
+/// `template` creates the destination if it is absent. The pop and the rotation create no key, but
+/// get it too, because `run_on` treats a command without a template as read-only.
+///
+/// Errors for the client are `Ok` replies; `Err` means that a key must be read before the command
+/// can run.
 fn move_item(
     from_side: ListSide,
     to_side: ListSide,

@@ -103,8 +103,9 @@ impl Plan {
         let [_, Reply::Bulk(item)] = &key_and_item[..] else { return None };
         let (name, _) = writes.by_name.first_key_value()?;
 
-        // This pop or the next one may have emptied the list, which looks the same as a deletion. The
-        // push then creates the list again, with its old TTL.
+        // A list is deleted with its last item, by this pop or by another client's pop before the
+        // undo. The push cannot distinguish that from DEL, so it always creates an absent list
+        // again. `template` is the put that does so, and gets the TTL that the list had left.
         let mut template = template.clone();
         if let Some(KeyView::Held { remaining_ms: Some(ms), .. }) = keys.views.get(name) {
             template.ttl = NewTtl::Ms(PayloadTtl::new((*ms).max(1)).ok()?);

@@ -48,8 +48,9 @@ pub(super) fn command(
     values: &MultiValue,
     budget: &Budget,
 ) -> mlua::Result<Result<Vec<Bytes>, Reply>> {
-    // The instruction count misses work in Rust, so the script pays for it in steps. An exhausted
-    // budget is the outer error, which aborts the script.
+    // The instruction count misses work in Rust, so the script pays for it in steps. The flat price
+    // per argument is an estimate that covers both the copy below and the command's use of the
+    // argument. An exhausted budget is the outer error, which aborts the script.
     budget.charge(STEPS_PER_COMMAND + values.len() * 2 * STEPS_PER_VALUE)?;
     if values.is_empty() {
         return Ok(Err(Reply::error(

@@ -40,6 +40,8 @@ pub(super) fn decode(lua: &Lua, text: &[u8], budget: &Budget) -> mlua::Result<Va
 
 /// Converts parsed JSON for `cjson.decode`, and charges each value to the script's budget.
 fn to_lua(lua: &Lua, json: &Json, budget: &Budget) -> mlua::Result<Value> {
+    // The flat price is an estimate that covers both creating the Lua value and storing it in its
+    // table. `decode` has already charged for the bytes of the text.
     budget.charge(2 * STEPS_PER_VALUE)?;
     Ok(match json {
         // A table cannot store nil, so null becomes the marker `cjson.null`.
