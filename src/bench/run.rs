@@ -174,6 +174,7 @@ async fn measure(
         stats: &run.stats,
         elapsed: ended_at.saturating_duration_since(run.stats.start),
         operations_by_client,
+        // Operations that the pacer had scheduled, but that no client started before the end.
         missed: count_missed(&run, ended_at),
         before,
         after,

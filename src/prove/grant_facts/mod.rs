@@ -204,6 +204,8 @@ fn apply_lease_op<'a>(grants: &mut GrantMap<'a>, operation: &'a Operation) {
     match (&operation.call, &operation.outcome) {
         (Call::Renew { ttl_ms, .. }, Outcome::Ok(response)) => {
             grant.record_renewal(operation, *ttl_ms);
+            // The client may rely on the lease until `local_deadline`. A response that arrived
+            // (`returned_at`) after that deadline extends nothing.
             if let Response::Renewed { local_deadline } = response {
                 grant.extend_local_deadline(*local_deadline, operation.returned_at);
             }

@@ -181,7 +181,9 @@ impl Chart {
         }
     }
 
-    /// Draws the grants of one lock into the lane that starts at the y coordinate `top`.
+    /// Draws the grants of one lock into the lane that starts at the y coordinate `top`. A bar
+    /// spans the time in which the client relied on the lease. It ends at `local_deadline`, which a
+    /// release has already shortened to the time at which the release was sent.
     fn draw_grants(&self, svg: &mut String, grants: &[&GrantFacts], top: usize) {
         let mut grants = grants.to_vec();
         grants.sort_by_key(|grant| grant.returned_at);

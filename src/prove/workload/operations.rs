@@ -147,6 +147,8 @@ impl Worker {
     /// Renews each lease with a separate request.
     pub(super) async fn renew(&self, held: &mut HeldLeases) {
         self.throttle().await;
+        // A worker has two clients that prefer different nodes. A renewal needs only the lease id,
+        // so the first client sends it, whichever client has acquired the lease.
         let client_index = 0;
         for lease in &held.leases {
             let called_at = self.now();

@@ -55,6 +55,7 @@ impl Connection {
         // a late reply would be mistaken for that of the next command.
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
+            // `send` rotates the addresses after each failure, so the first is the node to try.
             None => BufReader::new(TcpStream::connect(&*self.addresses[0]).await?),
         };
 

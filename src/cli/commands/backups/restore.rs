@@ -293,6 +293,10 @@ pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), Cl
     // must continue above them.
     let token_bound = args.token_bound()?;
     let config = args.load_config()?;
+
+    // `access_choice` keeps or drops the old cluster's credentials, which `records` lists for the
+    // report. Nodes of the old cluster exit when they meet the restored cluster, unless the restore
+    // is a drill: a test during which the old cluster keeps running.
     let access_choice = args.access_choice(&config);
     let options =
         RestoreOptions { given: token_bound, access: access_choice, is_drill: args.drill };

@@ -68,7 +68,8 @@ pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(),
             print(&format!("{name}\n"));
             continue;
         };
-        // Bash inserts the result verbatim, so it must keep the typed text and escape the rest.
+        // Bash inserts the result verbatim, so it must keep the typed text and escape the rest. If
+        // the line ends in a backslash, a name is offered only if its escaped rest starts with one.
         if let Some(escaped_rest) = bash_line.continued(&name[typed.len()..]) {
             print(&format!("{replaced}{escaped_rest}\n"));
         }

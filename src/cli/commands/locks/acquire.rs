@@ -206,6 +206,9 @@ async fn join(
         request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
     }
 
+    // If the cluster is too old for a build pipeline or for `Inherited` leases, the closure runs
+    // again with an older form of the request. `sender` is `client`, except that it does not wait
+    // for the cluster to be upgraded while an older form remains to be tried.
     legacy_builds::with_fallback(client, &request, async |sender, request, form| {
         if form == RequestForm::Current {
             return acquire_leases(globals, sender, request.clone()).await.map(Some);
@@ -239,6 +242,8 @@ async fn acquire_leases(
     mut request: LockRequest,
 ) -> Result<Vec<Lease>, CliError> {
     // The id is generated here, so that the error after a lost response can show it to the user.
+    // Other commands may share an id that the user has chosen. A retry may therefore alter the
+    // request, or replace its id, only if the id is new.
     let has_new_id = request.request_id.is_none();
     request.request_id.get_or_insert_with(request_id);
 
@@ -249,8 +254,9 @@ async fn acquire_leases(
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
         let owner = request.owner.insert(default_owner(globals));
-        // The server would otherwise derive the owner from the credential, which can be rotated
-        // during the wait. A retry would then lose its queue position.
+        // The default owner can be `@host:pid`, to which the server prepends the credential's name.
+        // The name is filled in now, because the credential can be rotated during the wait. A retry
+        // would then get another owner and lose its queue position.
         if may_wait {
             resolve_owner(client, owner).await;
         }
@@ -277,8 +283,7 @@ async fn acquire_leases(
             request.request_id.as_deref().unwrap_or_default()
         );
         // Only a grant that cannot be used gets past the `match`. A late grant is one that was
-        // already lost when it arrived. It is requested again under a new id, which must not
-        // replace an id that the user has chosen (`!has_new_id`).
+        // already lost when it arrived. It is requested again under a new id.
         let (unused_leases, error) = match wait_end {
             WaitEnd::Granted(leases, trust) => {
                 // `trust` is the local deadline of the grant, which nothing will renew after this

@@ -132,6 +132,8 @@ async fn advice_for_lock_name(client: &Client, name: &str, for_reservation: &str
 
     // If the lookup fails, the general advice follows.
     if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, LINEARIZABLE)).await {
+        // A lock that `oarlock run --on-failure keep` has left held after a failed command never
+        // expires, and has its own release command.
         if let Some(advice_for_kept_lock) = release_advice(name, &lock.holders) {
             return advice_for_kept_lock;
         }
@@ -327,8 +329,9 @@ pub(super) async fn show_released(
         && let Ok(lock) = client.inspect(name, LINEARIZABLE).await
         && let Some(advice) = release_advice(name, &lock.holders)
     {
-        // `running` counts the holder's commands that have lost the lock through this release. They
-        // were still running when another of its commands failed.
+        // The release has ended the leases of the holder's running commands (`running`), but the
+        // lock is not free: another command has failed and kept it (`--on-failure keep`). A kept
+        // lease no longer belongs to the holder, so this release does not end it.
         let _ = writeln!(text, "{name} is still held; {advice}");
     }
 

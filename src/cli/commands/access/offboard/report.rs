@@ -209,6 +209,8 @@ pub(super) fn text(report: &OffboardReport) -> String {
                  A lock with neither, such as a Terraform lock, becomes free at once.\n";
     }
     if has_removals {
+        // Offboarding does not remove sessions, named holders or the history, and `left` does not
+        // list them. They can exist without a held lock, so this note follows any removal.
         text += "Sessions and named holders lose these locks, and end when their TTL expires.\n\
                  The history of grants remains until newer grants replace it.\n";
         // The chunks are stored outside the team's prefixes, so the report does not count them.

@@ -176,7 +176,8 @@ fn set_validity(params: &mut CertificateParams, days: u32) {
 
 /// Creates a CA in `dir`.
 fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), CliError> {
-    // The name becomes a setting of the nodes, so it must pass their validation.
+    // The name becomes a setting of the nodes, so it must pass their validation. The empty list
+    // means that no environment variable overrides the setting.
     let setting = format!("cluster_name = {cluster_name:?}");
     oarlock_node::config::Config::parse(&setting, [])
         .map_err(|error| error_with_context("--cluster-name", error))?;

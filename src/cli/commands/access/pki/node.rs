@@ -244,8 +244,10 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
 fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
     let mut members = find_nodes(dir, cluster_name)?;
 
-    // Members on other machines could not reach a member on loopback. `is_loopback` knows only
-    // `localhost`, 127.0.0.1 and ::1, but a cluster on one machine also uses 127.0.0.2 and so on.
+    // A cluster on one machine uses 127.0.0.1, 127.0.0.2 and so on. Any other cluster leaves out
+    // members on `localhost`, 127.0.0.1 or ::1, which other machines could not reach. `is_loopback`
+    // matches only these three hosts, so a member on 127.0.0.2 stays listed although it is
+    // unreachable too.
     let is_single_machine =
         members.iter().all(|member| is_loopback(&member.host) || member.host.starts_with("127."));
     if !is_single_machine {

@@ -39,6 +39,8 @@ fn resource_of(limit: &str) -> Option<Resource> {
 /// `oarlock_limit_used`. A limit without a specific remedy gets the general advice to set a quota.
 fn advice_for(limit: &str) -> &'static str {
     match limit {
+        // `records` limits the cluster's system records. Each access token needs one, as does each
+        // member, identity or issuer, so revoking tokens frees records too.
         "access-tokens" | "records" => {
             "at the limit, no access tokens can be created; revoke unused ones (`oarlock tokens \
              list`), and create those for jobs with a --ttl"

@@ -162,7 +162,9 @@ pub(crate) async fn run(globals: &GlobalArgs, args: GateArgs) -> Result<(), CliE
             http_server::start("--listen", address, server).await?;
         }
 
-        // These loops retry every error, so only a signal stops a gate that has started.
+        // `watches` detects changes of the locks, `mirror` copies their state into the namespaces,
+        // and `protection` reports namespaces whose admission policy is missing or defective. These
+        // loops retry every error, so only a signal stops a gate that has started.
         tokio::join!(
             watches::run(&client, &namespaces),
             mirror::run(&client, &api, &namespaces),

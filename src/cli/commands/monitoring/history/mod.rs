@@ -91,13 +91,13 @@ fn format_page(page: &History) -> String {
     text
 }
 
-/// Formats the plain text table that scripts parse. It keeps the columns of the first release;
-/// build and reason appear only on a terminal. If the holder authenticated with a JWT, its verified
-/// subject and run end the line.
+/// Formats the plain text table that scripts parse. It keeps the columns of the first release, so
+/// only the table for a terminal has columns for the build number and for the reason given at
+/// acquisition. If the holder authenticated with a JWT, its verified subject and run end the line.
 fn format_grants(grants: &[PastGrant]) -> String {
     let mut text = format_row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
     for grant in grants {
-        // For example, `released (failed): REASON`.
+        // How the grant ended and why, for example `released (failed): REASON`.
         let mut last_column = failure::describe_end(grant);
         if let Some(reason) = failure::end_reason(grant) {
             let _ = write!(last_column, ": {reason}");

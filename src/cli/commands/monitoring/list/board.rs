@@ -300,7 +300,8 @@ impl Board {
         let omitted_count = total_count.saturating_sub(row_count as u64);
         if omitted_count > 0 {
             let explanation = match locks.get(row_count) {
-                // Free locks are sorted last, so all locks after a free one are free too.
+                // `shown_count` is the number of rows on a screen of unlimited height. It excludes
+                // only free locks, which are sorted last, so all remaining locks are free.
                 Some(_) if row_count == self.shown_count() => "free; see --all",
                 // The screen is too short, which a higher limit would not change.
                 Some(_) => "more; specify a prefix",

@@ -157,7 +157,9 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
     let instance_id = request_id();
 
     loop {
-        // Wait for the lock, and post without it while it is blocked. A signal yields `None`.
+        // Wait for the lock. If no instance can acquire it, as during a freeze, the first one in
+        // the queue posts without it, because duplicates are better than missing notifications. A
+        // signal yields `None`.
         let election = tokio::select! {
             () = &mut stopped => Ok(None),
             result = acquire_lock(&client, &lock_name, default_owner(globals), &instance_id) => {
@@ -172,7 +174,9 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
             return election.map(drop);
         };
 
-        // Post until a signal or an error.
+        // Post until a signal or an error. The position in the event stream is saved as the lock's
+        // value, and writing that value requires the lease id. The guard of a single lock has
+        // exactly one lease, so the default is never used.
         let lease_id =
             guard.leases().first().map(|lease| lease.lease_id.clone()).unwrap_or_default();
         let result = tokio::select! {

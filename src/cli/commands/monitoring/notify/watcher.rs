@@ -141,7 +141,7 @@ impl<'a> EventWatcher<'a> {
         }
 
         // An event without a notification does not save the cursor, because each write causes
-        // another event. The next scan saves the progress.
+        // another event. The periodic scan of the locks for long waits and holds saves it later.
         let Some(reported) = self.select(&first_event) else { return Ok(()) };
 
         // While the webhook's rate limit delays the message, further events join it.
