@@ -109,6 +109,7 @@ impl Client {
             return Ok((status, response_body));
         }
 
+        // This rare second call is not recursive. `Box::pin` only moves its future to the heap.
         let shortened_body = with_wait(&body, WAIT_MS_MAX)?;
         let hour = Duration::from_millis(WAIT_MS_MAX);
         Box::pin(self.acquire_with_reauth(path, shortened_body, hour, on_queued, id_source)).await
@@ -180,7 +181,9 @@ impl Client {
     }
 
     /// Sends an acquire in the cheapest way that its wait allows: as a plain request, as a brief
-    /// wait on the multiplexed connection, or with an event stream.
+    /// wait on the multiplexed connection, or with an event stream. If the nodes reject the
+    /// client's current identity (token or certificate), `acquire_with_reauth` may call this
+    /// function again with another identity.
     async fn acquire_with_current_identity(
         &self,
         path: &str,

@@ -64,6 +64,10 @@ impl Client {
     }
 
     /// Sends an acquire and waits for its response.
+    ///
+    /// `id_source` says where the request id came from, and thus whether the request may be a
+    /// retry. Only for a new id does `acquire_in_cluster` first try a brief wait on the multiplexed
+    /// connection, because a retry may be queued already.
     pub(crate) async fn send_acquire(
         &self,
         acquire: EncodedAcquire<'_>,

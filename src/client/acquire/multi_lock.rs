@@ -64,6 +64,8 @@ impl Client {
 
     /// Sends an acquire, and cleans up in the background if the caller does not get its outcome.
     /// `route` selects the single-lock or multi-lock endpoint, which the cleanup must use too.
+    /// Returns the leases, and the local deadline until which the client may assume that it holds
+    /// all of them.
     async fn acquire_by(
         &self,
         route: Route,
@@ -77,7 +79,8 @@ impl Client {
 
         // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
         // It may stem from an earlier request, so cancellation must not release it.
-        // `IdSource::Application` turns the cleanup off.
+        // `IdSource::Application` turns the cleanup off. It also marks the request as a possible
+        // retry, which may be queued already and so waits on a dedicated connection from the start.
         let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
         if is_persistent {
             id_source = IdSource::Application;

@@ -41,6 +41,9 @@ impl Client {
     /// Like [`Client::acquire`], but calls `on_queued` with each new queue position. A wait of less
     /// than 200 ms may report none. `grace_ms` defaults to 20 s, so that the queue position
     /// survives a hung node.
+    ///
+    /// Returns the lease, and the local deadline until which the client may assume that it holds
+    /// the lock.
     pub async fn acquire_observed(
         &self,
         name: &str,
@@ -62,6 +65,9 @@ impl Client {
             pending.record_queued(&queued);
             on_queued(queued);
         };
+
+        // `pending.client()` is a clone that records whether a copy of the request may have taken
+        // effect. The cleanup runs only in that case.
         let result = pending.client().acquire_one(name, &request, id_source, on_queued).await;
 
         // After an error, the cleanup stays armed only if the lock may have been granted.

@@ -91,6 +91,8 @@ fn read_identity(has_https: bool) -> Result<Identity, BadIdentity> {
         identity = identity.with_token(&token)?;
     }
 
+    // `insecure` allows sending the token to remote hosts without TLS. It does not turn off the
+    // verification of certificates.
     if let Some(value) = variable("OARLOCK_INSECURE") {
         let Some(is_insecure) = text::truth(&value) else {
             return Err(BadIdentity("OARLOCK_INSECURE must be true or false".into()));

@@ -148,7 +148,8 @@ impl TokenRequest {
             .ok_or_else(|| IdTokenError::transient(failure_message("the response contains no JWT")))
     }
 
-    /// Sends the request on a new connection, and reads the response.
+    /// Sends the request on a new connection, and reads the response. `identity` has the bearer
+    /// token, TLS settings and proxy for GitHub's token service, not those for the cluster.
     async fn exchange(&self) -> Result<(StatusCode, Bytes), String> {
         let Self { endpoint, target, identity } = self;
 

@@ -64,8 +64,9 @@ impl Client {
             .collect();
 
         // Defaults that the builder's methods can change. The grace period keeps the request queued
-        // while the client reconnects to another node. Without `stop_before`, the guard reports a
-        // loss a third of the TTL before the local deadline.
+        // while the client reconnects to another node. Empty metadata means the same as `None`.
+        // Without `stop_before`, the guard reports a loss a third of the TTL before the local
+        // deadline.
         let request = AcquireManyRequest {
             locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
@@ -289,7 +290,12 @@ impl LockBuilder {
         wait_until: Duration,
     ) -> Result<Option<LockGuard>, ClientError> {
         let request = self.new_request(wait);
+
+        // No other call has this request id. A cleanup may therefore release its grant, and its
+        // time in the queue counts toward the local deadline.
         let id_source = IdSource::Generated;
+        // One lock without acquire options uses the single-lock endpoint, which is faster than the
+        // multi-lock endpoint.
         let route = Route::PreferSingleLock;
 
         // When dropped, `pending` leaves the queue and releases any grant, unless it is disarmed.

@@ -332,7 +332,8 @@ impl KeepAlive {
 
             // A maximum hold time caps the deadline. Without a cap, it advances by about the time
             // between two renewals. Discount the latency, so that a slow response is not mistaken
-            // for a cap.
+            // for a cap. `is_capped` requires an advance of half of `elapsed`, so the factor 2
+            // lowers that threshold by the full latency.
             let latency = now.saturating_sub(sent_at);
             let elapsed = sent_at.saturating_sub(extended_at).saturating_sub(2 * latency);
             let is_at_max_hold = is_capped(extended_deadline, lease_deadline, elapsed);
@@ -409,7 +410,7 @@ pub(crate) fn lease_ids_of(leases: &[Lease]) -> Arc<[String]> {
 }
 
 /// Renews leases concurrently. Returns their earliest local deadline and, if other requests wait
-/// for these locks, the one with the highest waiting build number.
+/// for these locks, one competing request.
 pub(crate) async fn renew_all(
     client: Client,
     lease_ids: Arc<[String]>,
@@ -441,7 +442,9 @@ pub(crate) async fn renew_all(
         return Err(ClientError::Protocol("the guard has no lease to renew".to_owned()));
     };
 
-    // Responses arrive in any order, so choose by build and owner to keep the result stable.
+    // `waiting_build` is the highest build number among the deployments that wait for a lock.
+    // Report the highest of all locks, so that the holder can give way to any newer build.
+    // Responses arrive in any order, so the owner breaks ties to keep the result stable.
     let competing_request = competing_requests
         .into_iter()
         .max_by_key(|request| (request.waiting_build, request.wanted_by.owner.clone()));

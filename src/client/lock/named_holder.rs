@@ -113,6 +113,8 @@ impl HolderClient {
         let has_holder = true;
         default_owner::set_owner(&mut request, has_holder, &self.client.options.identity);
 
+        // `Terms` are the acquire options, such as a priority or a maximum hold time. The only
+        // option needed here is the holder's name, which `acquire_locks` adds.
         let request = WithTerms { request, terms: Terms::default() };
         let (mut granted, _local_deadline) = self.acquire_locks(request, |_position| {}).await?;
 
@@ -125,7 +127,8 @@ impl HolderClient {
 
     /// Acquires one or more locks with any acquire options, and calls `on_queued` with each new
     /// queue position. The request keeps its position however long it waits. If it has a request
-    /// id, a retry with that id has no second effect.
+    /// id, a retry with that id has no second effect. Returns the leases, and the local deadline
+    /// until which the client may assume that it holds all of them.
     ///
     /// A grant that is already lost when it arrives is requested again, as by
     /// [`LockBuilder::acquire`](crate::LockBuilder::acquire), unless the request has an id.
@@ -142,8 +145,10 @@ impl HolderClient {
         let mut may_queue_again = request.request.request_id.is_none();
         let mut request = self.with_holder_name(request);
         request.request.grace_ms.get_or_insert(GRACE_MS);
-        // The holder's leases may stem from an earlier request. `Application` keeps the time in the
-        // queue out of their local deadline.
+
+        // `Application` marks a request as a possible retry. That applies even to a generated id,
+        // because an earlier request may have queued the holder. The time in the queue may then
+        // predate this request, and must not extend the local deadline.
         let mut id_source = IdSource::Application;
         let mut had_late_grant = false;
 
@@ -172,6 +177,7 @@ impl HolderClient {
             id_source = if result.is_ok() { IdSource::Application } else { IdSource::Resend };
             match result {
                 Ok(Ok((granted, trust))) => {
+                    // No `LockGuard` renews these leases. Check that they are not lost already.
                     match self.client.confirm_unguarded_grant(&granted.leases, trust).await {
                         Ok(trust) => return Ok((granted, trust)),
                         // Other jobs of the holder may rely on the leases, so none is released.

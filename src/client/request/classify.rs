@@ -101,6 +101,8 @@ pub(crate) fn is_unauthenticated(result: &Result<RawResponse, ClientError>) -> b
 fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptError> {
     // A body that is not a problem did not come from a node.
     let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
+
+    // An older node sends no error code, so its response is recognized by the phrase.
     if !has_auth_error(body, ProblemExtensions::JWT_EXPIRED, "JWT has expired") {
         return None;
     }

@@ -369,8 +369,12 @@ impl Client {
         Ok(connection)
     }
 
-    /// Sends a request to one node at a time, because concurrent copies would distort each other's
-    /// responses. After a lost response, it is repeated unless its policy is `Never`.
+    /// Sends a request to one node at a time. After a lost response, it is repeated unless its
+    /// policy is `Never`.
+    ///
+    /// This is for writes whose duplicate gets a different response than the original. For example,
+    /// a second copy of a request to close a session reports zero leases. If the copies were
+    /// concurrent, that response could arrive first.
     async fn send_sequentially(
         &self,
         request: &ApiRequest<'_>,

@@ -169,6 +169,7 @@ impl HttpConnection {
             target_prefix: identity.target_prefix(endpoint),
             headers,
             identity_generation: identity.generation,
+            // `Nodes` sets this callback, which reports that a node has accepted the token.
             acceptance: None,
             unread_body: None,
             _connection_count: connection_count,

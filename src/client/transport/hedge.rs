@@ -334,6 +334,9 @@ where
         if call.next_attempt_at.is_some_and(|next_attempt_at| next_attempt_at <= now) {
             call.start_attempt(now, &attempt);
         }
+
+        // A renewal or release must succeed soon after an outage, but its attempts may be stuck on
+        // connections that never recover. Every node therefore gets a new attempt at an interval.
         if call.resend_at.is_some_and(|resend_at| resend_at <= now) {
             call.resend_to_all_nodes(now, &attempt);
         }

@@ -130,9 +130,11 @@ impl Nodes {
             endpoints,
             request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
+            // Collects evidence of a lost quorum, which error messages then mention.
             quorum_hint: QuorumHint::default(),
             renewal_phase,
             leader_lookup_at_ms: AtomicU64::new(0),
+            // The time that the previous acquire spent in the queue, which predicts the next wait.
             last_wait_ms: AtomicU64::new(0),
             state: Mutex::new(state),
         }

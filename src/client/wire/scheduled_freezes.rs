@@ -99,8 +99,9 @@ impl Plan {
         except: Vec<String>,
         windows: Vec<PlannedWindow>,
     ) -> Self {
-        // A freeze stores its reason and its named holder in the metadata. Both have their own
-        // fields in the API.
+        // A freeze stores its reason and its named holder in the metadata. The reason moves to its
+        // own field. The holder's name gets a field too, but also stays in the metadata, which is
+        // where the API shows it for leases and active freezes.
         let reason = metadata.remove("reason");
         let holder = metadata.get(HOLDER_KEY).cloned();
 
