@@ -91,8 +91,9 @@ impl Machine {
                 Ok(self.grant_immediately(&request.modified(&narrowed), only_lock, ctx))
             }
             Ok(Decision::Queue) => Ok(self.enqueue(request, only_lock, ctx)),
-            // The holders are revoked. Unless `is_open`, the request then waits at the front of the
-            // queue, because they may still be working.
+            // The holders are revoked. `is_open` means that the lock can then be granted
+            // immediately. Otherwise the request waits at the front of the queue, because the old
+            // holders may still be working.
             Ok(Decision::TakeOver { is_open }) => self.take_over(request, only_lock, is_open, ctx),
             // The request's session already holds the lock, so the new lease shares that grant.
             Ok(Decision::Share(holder_id)) => {
@@ -201,8 +202,9 @@ impl Machine {
             None => PerLock::list(request.claims().iter().map(queue_claim).collect()),
         };
 
-        // A higher priority or an override can put the request at the front, and a raised permit
-        // limit adds capacity. Either can make a waiter grantable.
+        // Options can put the request at the front: a higher priority, or an override, which
+        // bypasses all freezes. A raised permit limit adds capacity. Either change can make a
+        // waiter grantable.
         if request.options().is_some() || has_new_limit {
             for claim in request.claims() {
                 self.grant_waiters(&claim.name, ctx);
@@ -520,6 +522,7 @@ impl Machine {
         let lock_slot = lease.lock;
         let has_build = lease.build().is_some();
 
+        // `is_in_group` means that the grant belongs to a multi-lock request.
         let GrantFlags { is_attached, was_queued, is_in_group } = flags;
         let event = EventKind::Granted { grant, is_attached, was_queued, is_in_group };
         self.emit_for_lock(lock_slot, &name, event, ctx);

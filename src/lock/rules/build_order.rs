@@ -192,14 +192,17 @@ impl Machine {
             return Ok(());
         }
 
-        // The builds that the request supersedes make room for it. Older feature levels count all
-        // lower builds as superseded, whatever freezes they bypass.
+        // The lower builds that the request supersedes make room for it. A lower build may be an
+        // urgent fix, and stays if it bypasses all freezes, or one that blocks a request with these
+        // `options`.
         let remaining = if self.rules().supersedes_only_older_builds() {
             let sequence = BuildSequence::new(name, options.pipeline.as_ref());
             let superseded = self.superseded_waiters(&sequence, lock, build, Some(options));
             builds.waiting.len().saturating_sub(superseded.len())
         } else {
-            // The entries are (build, queue ticket), so this counts the equal and higher builds.
+            // At older feature levels, a build supersedes all other builds, but only the lower ones
+            // count as making room. The entries are (build, queue ticket), so this counts the equal
+            // and higher builds.
             builds.waiting.range((build, 0)..).count()
         };
         if remaining >= limit {

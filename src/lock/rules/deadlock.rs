@@ -151,6 +151,7 @@ impl Machine {
             let ticket =
                 rank.map(|rank| self.lock_of(claim, lock_slot).queue.next_ticket(Some(rank)));
             WaitForEdge {
+                // The search does not use the owner. It only labels the cycle in a rejection.
                 owner: &request.owner,
                 node: target,
                 name: &claim.name,
@@ -159,6 +160,9 @@ impl Machine {
                 ticket,
             }
         });
+
+        // The search also checks hand-overs, in which a held lease passes to the target. An acquire
+        // transfers no lease.
         let handed_over_lease = None;
         CycleSearch::new(self, target, handed_over_lease).run(edges)
     }

@@ -125,6 +125,7 @@ impl Machine {
         }
 
         // If enough locks of an any-of request are available, the others do not matter.
+        // `available_claims` stops at the number that the request needs.
         if request.is_any() {
             let available = self.available_claims(request, lock_slot);
             if available.len() == request.needed() {
@@ -242,8 +243,9 @@ impl Machine {
             return Ok(Decision::Grant);
         }
 
-        // A request for a persistent lease that may only join cannot wait: the queue would
-        // not know of that restriction, and could grant it a lock that its holder has lost.
+        // A request that may only join (`only_if_held`) must not be granted a lock that its holder
+        // loses during the wait. A command's lease waits with the role `JoinOnly`, which ends the
+        // wait in that case. A persistent lease has no such role, so it cannot wait.
         let is_persistent_join = request.only_if_held() && request.is_persistent();
         if !request.may_wait() || is_persistent_join {
             return Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))));

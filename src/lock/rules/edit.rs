@@ -91,9 +91,11 @@ impl Machine {
         // A change is a use of the lease's named holder, if any, and restarts that holder's TTL.
         self.record_holder_use(lease_id);
 
-        // Watchers are notified only if the end or the reason of an existing grant has changed.
+        // The lease was found above and no step since has ended it, so `live_lease` asserts in
+        // debug builds that it exists.
         let Some(lease) = self.live_lease(lease_id) else { return };
         let has_new_exceptions = lease.except() != old_exceptions;
+        // Watchers are notified only if the end or the reason of an existing grant has changed.
         let is_visible =
             was_held && (lease.latest_end() != old_end || lease.reason() != old_reason.as_deref());
         let notice = if is_visible {
@@ -106,7 +108,8 @@ impl Machine {
         self.emit_for_lock(lock_slot, &name, event, ctx);
 
         // A removed exception blocks more locks, so waiters may now skip the multi-lock requests
-        // that need them. An added exception unblocks locks, whose waiters can be granted.
+        // that need them. An added exception unblocks locks. Given the reserved name of a freeze,
+        // `grant_waiters` re-evaluates the queues of the locks that the freeze covers.
         if has_new_exceptions && let Some(covered) = name.frozen() {
             self.skip_blocked_requests(covered, ctx);
             self.grant_waiters(&name, ctx);

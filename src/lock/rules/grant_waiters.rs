@@ -77,7 +77,8 @@ impl Machine {
         let mut affected = Vec::new();
 
         // A freeze is stored as a lock with a reserved name, for which `frozen` returns the lock or
-        // prefix that it covers. The waiters that it has blocked are in the queues there.
+        // prefix that it covers. The waiters that it has blocked are in the queues there. `thaw`
+        // only has those queues checked again, which is harmless if the freeze still applies.
         if self.has_freezes()
             && let Some(covered) = name.frozen()
         {
@@ -109,8 +110,9 @@ impl Machine {
                 break;
             }
 
-            // A waiter that lacks its other locks or their tokens keeps its position, and no waiter
-            // behind it may overtake it (P8).
+            // A waiter keeps its position if its other locks are unavailable, or if the range of
+            // fencing tokens is exhausted. The queue is served in order, so no waiter behind it may
+            // overtake it (P8 in `docs/guarantees.md`).
             let needed = if group.is_some() { self.table().needed_by(lease_id) } else { 1 };
             let lacks_locks = needed > 1 && !self.has_enough(lease_id);
             if lacks_locks || self.tokens_left() < count(needed) {
@@ -142,12 +144,14 @@ impl Machine {
         lease_id: LeaseId,
         ctx: &mut ApplyContext,
     ) -> Vec<(SlotId, LockName)> {
-        // A group is the leases of a multi-lock request. Only its first lease records whether the
-        // client is connected.
+        // A group is the leases of a multi-lock request. Only its first lease has `grace_until`,
+        // the time by which a disconnected client must return. The grants end unless the client
+        // returns in time to receive them.
         let representative = self.group_member(self.representative(lease_id));
         let grace_until = representative.and_then(|lease| lease.grace_until());
 
-        // A waiter without a group needs only this lock.
+        // A waiter without a group needs only this lock. The grants of a group are marked, because
+        // their client fetches them together with a separate attach command.
         let group = self.table().group(lease_id).cloned();
         let is_in_group = group.is_some();
         let Some(group) = group else {
@@ -181,13 +185,16 @@ impl Machine {
         is_in_group: bool,
         ctx: &mut ApplyContext,
     ) {
+        // The id may come from the list of a multi-lock request, which the import of a snapshot
+        // does not verify. This lookup accepts any lease, and tolerates a missing one.
         let Some(lease) = self.group_member(lease_id) else { return };
         let is_named = lease.holder().is_some();
         // A background waiter has no connection, and its grant counts as received.
         let is_attached = grace_until.is_none() || lease.is_background();
 
-        // The token is a dummy until it is certain that the waiter needs a new one. The lease ends
-        // at `claim_until` unless its client has received the grant by then.
+        // The state is built now, because the borrow of `lease` must end before the join below. Its
+        // token is a dummy until it is certain that the waiter needs a new one. The lease ends at
+        // `claim_until` unless its client has received the grant by then.
         let held = GrantState {
             claim_until: self.claim_deadline(lease, grace_until, is_in_group, ctx).map(Box::new),
             ..self.new_grant_state(Token::default(), lease.lifetime, lease.options(), ctx)

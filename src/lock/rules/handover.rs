@@ -71,6 +71,8 @@ impl Machine {
             extras: extras.boxed(),
             ..Lease::granted(&claim, &hand_over.owner, held)
         };
+
+        // A group is the leases of a multi-lock request, and a hand-over transfers only one lock.
         let is_in_group = false;
         let grant = self.start_grant(successor_id, successor, is_in_group, ctx);
         // The successor has just been inserted as held, so only a bug can leave it without a grant.
@@ -87,7 +89,8 @@ impl Machine {
         self.check_dedup_capacity(hand_over.request_id)?;
 
         // A receiving session or named holder may be waiting for a client that waits for this lock,
-        // so the hand-over can cause a deadlock.
+        // so the hand-over can cause a deadlock. The successor's `owner` only labels the cycle in
+        // the rejection.
         if let LeaseLifetime::Session(session_id) = hand_over.lifetime {
             self.known_session(session_id)?;
             // Within one session the new lease replaces the old one and needs no extra capacity.

@@ -45,7 +45,9 @@ impl Machine {
         // A lock that is not in the table is open.
         let Some(lock_slot) = self.locks().find(name) else { return };
 
-        // The new time replaces both reasons for which the lock may be closed.
+        // The new time replaces both reasons for which the lock may be closed. These calls remove
+        // only the records of those reasons, which an open lock does not have. They change neither
+        // `closed_until` nor the minimum hold of a current holder, which is in its lease.
         self.clear_min_hold(lock_slot, name);
         self.clear_lock_delay(lock_slot, name);
 

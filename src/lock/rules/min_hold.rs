@@ -85,6 +85,8 @@ impl Machine {
         let metadata = Metadata::try_from(reason).unwrap_or_default();
         // No client works under a placeholder, so its expiry must not close the lock.
         let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(lease_id) };
+        // `Forever` only means that the placeholder has no TTL and no session. Nobody renews it, so
+        // its deadline is set directly.
         let options = None;
         let held = GrantState {
             expires_at: Some(until),

@@ -94,7 +94,9 @@ impl Machine {
         let subjects = operation.created_subjects(ctx.rules);
 
         // `subjects` are the leases or the session that the request would create. They are charged
-        // only below, but a build number that a lease stores needs its account now.
+        // only below, but a build number that a new lease stores needs its account now. Only a
+        // request for a single lock can have a build number, so the first subject is enough. If
+        // that is a session, it matches no lease and has no effect.
         ctx.new_lease = subjects.first().map(|first| (*first, account.id));
         let outcome = self.run_operation(operation, ctx);
         ctx.new_lease = None;

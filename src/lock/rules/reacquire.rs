@@ -60,6 +60,8 @@ impl Machine {
         holder_id: LeaseId,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
+        // `decide` has just found that this lease holds the lock, so only a bug causes these
+        // rejections. In debug builds, `live_lease` and `must_exist` panic instead.
         let holder = self.live_lease(holder_id).ok_or(Rejection::LeaseUnknown)?;
         let held = holder.held().must_exist().ok_or(Rejection::LeaseWaiting)?;
 

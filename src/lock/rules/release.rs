@@ -46,7 +46,8 @@ impl Machine {
         let deadline = earlier(lease.own_deadline(self.now()), self.renewal_limit(lease));
         self.extend_lease(lease_slot, lease_id, deadline);
 
-        // A build number is stored only once a client knows of its grant, which is now.
+        // The lock stores the build number of its latest deployment, and rejects older builds. A
+        // client that never receives its grant deploys nothing, so the number is stored only now.
         if was_unclaimed {
             self.record_claimed_build(lease_id, ctx);
         }
@@ -84,6 +85,7 @@ impl Machine {
 
         let reason_text = None;
         let Some(ended) = self.end_request(lease_id, EndReason::Released, reason_text, ctx) else {
+            // The lease was found above, so this is reachable only if the state is corrupt.
             return Err(self.lease_gone(lease_id));
         };
         for other_id in other_grants {
@@ -161,6 +163,8 @@ impl Machine {
         // Without a revoked holder, no client can still be working.
         if !ended.is_empty() {
             self.close_lock(name, closed_until, account);
+            // `close_lock` stores only the time. Also store the cause, so that clients can tell a
+            // lock-delay, during which work may still be running, from a minimum hold.
             self.record_lock_delay(name, closed_until);
             self.grant_waiters(name, ctx);
         }
@@ -369,14 +373,16 @@ impl Machine {
         account: Option<AccountId>,
         ctx: &ApplyContext,
     ) -> Option<LeaseTime> {
-        // Except in a session, the remaining leases inherit the minimum hold. Closing the lock for
-        // it would keep a holder's next commands from joining the grant, at the feature levels at
-        // which a join must wait for a closed lock.
+        // If the grant continues, the minimum hold is left to its remaining leases. Those of a
+        // session each have a copy already, and others inherit it. Closing the lock now would keep
+        // a named holder's next commands from joining the grant, at the feature levels at which a
+        // join must wait for a closed lock.
         let is_inherited =
             grant_continues && lease.session_id().is_none() && self.rules().checks_joins();
 
-        // Otherwise the rest of the minimum hold closes the whole lock, unless the lease had only a
-        // share of it. A placeholder, which is a grant without a client, then occupies that share.
+        // The rest of a minimum hold that is not inherited closes the whole lock, unless the lease
+        // had only a share of it. A placeholder, which is a grant without a client, then occupies
+        // that share.
         let mut placeholder_until = None;
         let mut min_hold_end = None;
         if let Some(end) = lease.minimum_end(end_reason, ctx.rules)
@@ -390,7 +396,8 @@ impl Machine {
             }
         }
 
-        // A grant that continues closes its lock only if a lost client may still be working.
+        // A grant that continues closes its lock only if a lost client may still be working. After
+        // a release, `min_hold_end` is ignored until the last lease of the grant ends.
         let delay_end = lease.delay_end(end_reason, self.now(), ctx.rules);
         if let Some(closed_until) = delay_end.max(min_hold_end)
             && (!grant_continues || end_reason.is_holder_loss())

@@ -204,6 +204,7 @@ impl Machine {
         }
 
         for claim in request.claims() {
+            // Without the lock's index in the lock table, `lock_of` finds the lock by name.
             let known_slot = None;
             let lock = self.lock_of(claim, known_slot);
             // `tick` is the last run of a scheduled job under this lock.

@@ -343,12 +343,16 @@ impl Machine {
         // A put must not overtake a waiter (P8 in `docs/guarantees.md`). Waiters that a freeze
         // blocks do not count, except at older feature levels.
         let is_next = if self.rules().skips_blocked_waiters() {
+            // No waiter has been checked against the freezes yet, so none can skip that check.
             let known_unblocked = None;
             // `New` means that no waiter is eligible, so a new request would be next.
             self.next_waiter(lock, known_unblocked) == NextWaiter::New
         } else {
             lock.queue.is_empty()
         };
+
+        // `closed_until` is set during a lock-delay or the rest of a minimum hold. The lock reopens
+        // only when the expiry of that deadline clears the field, so the clock is not read here.
         let is_free = is_next
             && lock.extras().closed_until.is_none()
             && !self.is_blocked_by_freeze(name, bypassed);

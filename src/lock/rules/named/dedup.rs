@@ -88,7 +88,8 @@ impl Machine {
         }
 
         // The retry of a release lists the ended leases again, up to a limit that bounds the entry.
-        // The retry of a renewal only needs to be recognized.
+        // It also repeats `running_count`, the number of ended leases under which a command may
+        // still be running. The retry of a renewal only needs to be recognized.
         let (ended, running_count) = match outcome {
             Outcome::HolderReleased { ended, running_count } => {
                 (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running_count)

@@ -164,8 +164,9 @@ impl Machine {
         let now = self.now();
         let rules = self.rules();
 
-        // Omitting the maximum hold time removes it, unless the request only uses locks that its
-        // holder already has, or specifies no TTL either.
+        // A request restates the lifetime of the leases, so omitting the maximum hold time removes
+        // it. The maximum stays if the request only uses locks that its holder already has, or if
+        // it specifies no TTL either, and thus says nothing about the lifetime.
         let keeps_end = request.only_if_held() || request.holder_ttl() == NewHolderTtl::Default;
         let end = match options.max_hold {
             Some(max_hold) => NewEnd::After(max_hold),
@@ -189,8 +190,9 @@ impl Machine {
             // The renewal also marks the grant as received.
             self.renew(lease_id, ctx)?;
 
-            // Store the build number of this request. Older feature levels store that of the lease
-            // again instead, even for a retry.
+            // A build number orders the deployments under a lock. `adopt_build` has copied the
+            // request's number to the lease. Store it on the lock too, which then rejects older
+            // builds. Older feature levels store the lease's number instead, even for a retry.
             if !rules.stores_requested_builds() {
                 self.record_build(lease_id, ctx);
             } else if !is_retry {

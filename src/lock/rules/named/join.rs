@@ -214,8 +214,9 @@ impl Machine {
             // The request needs enough joinable locks, and this lock has to be one of them.
             let joins = joinable >= self.table().needed_by(lease_id) && self.may_join(lease);
 
-            // A single-lock waiter that cannot join is unaffected. A multi-lock request that cannot
-            // join all its locks may now be grantable at the others.
+            // A single-lock waiter that cannot join is unaffected. A multi-lock request counts as
+            // next in line at each lock that it can join. It may have lacked only this lock, in
+            // which case the queues of its other locks can now grant it.
             if !joins && leases.len() == 1 {
                 continue;
             }

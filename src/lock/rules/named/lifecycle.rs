@@ -220,7 +220,8 @@ impl Machine {
     }
 
     /// Ends the leases of a holder. A command running under one of them notices that only at its
-    /// next renewal, so its lock stays closed until its lease would have expired (P10).
+    /// next renewal, and may work on until then (P10 in `docs/guarantees.md`). Its lock therefore
+    /// stays closed until its lease would have expired.
     pub(super) fn release_holder(
         &mut self,
         release: &ReleaseHolder,
@@ -256,8 +257,9 @@ impl Machine {
         });
         let ended = self.end_all(&leases, |_| EndReason::Released, ctx);
 
-        // Older feature levels do not store the lock-delay. The lock would appear to be closed only
-        // for its minimum hold, which suggests that the work is done.
+        // Older feature levels store until when a lock is closed, but not that a lock-delay is the
+        // reason. Clients would see only the minimum hold, which suggests that the work is done.
+        // Removing that record does not reopen the lock.
         if !self.rules().stores_lock_delays() {
             for name in &running_locks {
                 // The lock is gone if the command's lease had run out, so that nothing closed it.
