@@ -39,7 +39,7 @@ pub(super) trait Handler: Send + Sync + 'static {
     ) -> impl Future<Output = (StatusCode, String)> + Send;
 }
 
-/// Parses the address on which to listen.
+/// Parses the address on which to listen, ignoring whitespace and quotes around it.
 pub(super) fn address(input: &str) -> Result<SocketAddr, String> {
     let parsed = text::value(input).replace("localhost", "127.0.0.1").parse();
     parsed.map_err(|_| {

@@ -43,7 +43,9 @@ pub trait Host: Send + Sync + 'static {
     /// Recovers the log, and starts its writer.
     fn open_log(&self, observe: SyncObserver) -> io::Result<LogStore>;
 
-    /// Loads the state machine, and starts its flusher.
+    /// Loads the state machine, and starts its flusher, which writes changed state to disk in the
+    /// background. The stored state is used only if `log` shows that the log continues from its
+    /// position. Otherwise the state is rebuilt from the snapshot and the log.
     fn open_state(
         &self,
         cluster_id: u128,
@@ -55,7 +57,9 @@ pub trait Host: Send + Sync + 'static {
     /// node's log was ever in use.
     fn has_restored_state(&self, has_joined: bool) -> io::Result<bool>;
 
-    /// Installs the restored state, and returns the updated identity.
+    /// Installs the state that `oarlock restore` has left in the data directory as the first
+    /// snapshot, and makes `log` continue from that snapshot. Returns the identity, which is then
+    /// marked as joined, both on disk and in `local`.
     fn install_restored_state(
         &self,
         identity: Identity,

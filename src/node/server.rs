@@ -149,6 +149,8 @@ async fn become_member(
 
     let (node_id, join_token) =
         first_start.resolve_id(config, store.identity.as_ref(), store.is_restored)?;
+    // A peer certificate for another node id fails the start of a new node, which could never join.
+    // A node that has an identity is a member, and only warns until the certificate is replaced.
     let connector = host.connector(node_id, store.identity.is_some())?;
     let addresses =
         initial_members(config).into_iter().map(|(id, member)| (id, member.peer_address));
@@ -213,8 +215,10 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     tasks.spawn(peer_check::stop_if_rejected(Arc::clone(local), raft.clone(), stop.clone()));
 
     let addresses = own_addresses(config, local.node_id);
+    // An advertised port that differs from the listening port may be a configuration mistake.
     startup::warn_of_other_ports(config, addresses.as_ref());
     spawn_membership_tasks(&mut tasks, &service, &replicator, &peers, addresses);
+    // A node that serves Redis clients has to poll the clocks of the voters.
     spawn_service_tasks(&mut tasks, &service, &audit, !config.redis_address.is_empty());
     tasks.spawn(disk::watch(Arc::clone(host), Arc::clone(&replicator), Arc::clone(metrics)));
     tasks.spawn(disk::measure(log.clone(), machine.snapshots(), Arc::clone(metrics)));
@@ -289,6 +293,8 @@ fn spawn_service_tasks(
     // This detects the credential changes that arrive with a snapshot instead of a log entry.
     tasks.spawn(async move { task_service.watch_credentials().await });
     let task_service = Arc::clone(service);
+    // This detects pauses of the whole process, such as a suspended VM. A request that is read
+    // after a pause may be much older than it appears.
     tasks.spawn(async move { task_service.watch_pauses().await });
 }
 
@@ -377,6 +383,8 @@ async fn open_state(
     cluster_id: u128,
     local: &Arc<LocalNode>,
 ) -> Result<(StateMachine, MachineHandle), NodeError> {
+    // A snapshot that ends before the last purged entry is unusable, because the entries between
+    // the snapshot and the start of the log are missing.
     let (_, last_purged) = store.log.bounds();
     let directory = host.open_snapshot_directory();
     let opening = blocking(move || Snapshots::open_in(directory?, cluster_id, last_purged));
@@ -479,6 +487,8 @@ fn register_handlers(
     let _ = handlers.beacon.set(Box::new(move |beacon| replicator.receive_beacon(beacon)));
     let _ = handlers.raft.set(Arc::new(raft));
 
+    // A strong reference would work here too, because `call` keeps the service alive for as long as
+    // `handlers` exists.
     let weak_service = Arc::downgrade(service);
     let _ = handlers.join.set(Box::new(move |request| {
         let weak_service = Weak::clone(&weak_service);

@@ -66,6 +66,8 @@ pub(crate) fn complete(
         add_default(metadata, PIPELINE_KEY, Some(pipeline.in_metadata.clone()));
     }
 
+    // The server accepts a build number only for one exclusive lock. It rejects the number in a
+    // request for any free lock of a pool (`--any`), even if the pool has only one name.
     let is_one_exclusive_lock =
         names.len() == 1 && options.any.is_none() && mode == Mode::Exclusive;
     let unordered_reason = match build.pipeline {

@@ -251,6 +251,7 @@ impl GlobalArgs {
     /// Fetches an ID token from GitHub Actions if there is an audience. An ID token is a JWT with
     /// which the job authenticates, and its audience names the service for which it is valid.
     fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
+        // For an empty audience, `with_audience` fetches nothing and returns the identity as it is.
         let audience = self.audience()?.unwrap_or_default();
 
         // An enclosing `oarlock run` passes down its own token as `AUDIENCE JWT`. That is of use

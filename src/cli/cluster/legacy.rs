@@ -124,8 +124,9 @@ pub(crate) async fn downgrade_persistent(
     let is_indefinite_retry = is_retry && held.iter().all(|lease| lease.remaining_ms.is_none());
 
     legacy.ttl_ms = match (request.ttl_ms, current_ttl(state.as_ref())) {
-        // The user wants no new lock, so the request only confirms the locks without a TTL. It
-        // fails instead of queueing if the holder no longer has them.
+        // The user wants no new lock, so the request only confirms the locks without a TTL. It must
+        // fail instead of queueing if the holder no longer has them, so `--background` (stay queued
+        // after this command exits) does not apply.
         (TtlMs::Absent, Some(TtlMs::Forever)) if request.must_be_held || is_indefinite_retry => {
             legacy.must_be_held = true;
             legacy.is_background = false;

@@ -178,9 +178,10 @@ async fn may_join(client: &Client, request: &LockRequest, lock: &str) -> bool {
 
 /// Whether a command with an explicit holder name has to send that name as inherited.
 ///
-/// If a parallel job keeps a lock after a failure, the holder loses the lock, and its name alone no
-/// longer joins it. An enclosing run that is still working lets its nested commands join, but only
-/// a request with an inherited name tells the server which leases enclose it.
+/// If a parallel job fails with `--on-failure keep`, the lock stays held, but the server takes it
+/// from the holder so that the holder's next job cannot join it. An enclosing run that is still
+/// working retains its own lease, and its nested commands may join that lease. Only a request with
+/// an inherited name tells the server which leases enclose it.
 pub(crate) async fn needs_inherited_name(client: &Client, request: &LockRequest) -> bool {
     let Some(holder_name) = &request.holder else { return false };
     // `--held` has to report the loss, and a pool request never joins an enclosing run. Of the

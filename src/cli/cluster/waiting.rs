@@ -267,9 +267,10 @@ pub(crate) async fn acquire(
         never = report_lost_quorum(client, request) => match never {},
     };
 
-    // The wait was interrupted. A queued request stays connected until it is cancelled, because a
-    // grant to a disconnected waiter accepts no failure report. If it is not known to be queued, it
-    // is dropped, so that it is not retried.
+    // The wait was interrupted. If the lock is granted meanwhile, `cancel` reports a failure,
+    // because a plain release would record a successful run. The cluster rejects that report if the
+    // waiter was disconnected at the grant, so a queued request stays connected. A request that is
+    // not known to be queued is dropped, so that it is not retried.
     if positions.borrow().is_empty() {
         drop(sending);
     }

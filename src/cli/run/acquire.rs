@@ -86,13 +86,15 @@ impl RunArgs {
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
         {
-            // A waiter keeps its queue position only if each retry has the same owner.
+            // A waiter keeps its queue position only if each retry has the same owner. Without a
+            // holder name, the default owner contains the credential's name, which can change.
             resolve_owner(client, owner).await;
         }
 
         let mut request = self.request(&caller);
-        // The holder may have lost a lock under which an enclosing run still works. To join that
-        // run, the request must treat its holder name as inherited, like one from `OARLOCK_AS`.
+        // After a parallel job has failed with `--on-failure keep`, the holder's name alone no
+        // longer joins the lock. An `Inherited` request also lists the leases of the enclosing
+        // runs, and can still join those.
         if nesting::needs_inherited_name(client, &request).await {
             request.lease_kind = HolderLeaseKind::Inherited;
         }
@@ -128,7 +130,8 @@ impl RunArgs {
                 if error.kind() == Some("superseded") && sent_options.pipeline.is_none() {
                     return Err(self.fail_unless_outdated(client, &request, error).await);
                 }
-                // The error stays as it is, unless another host has taken the tick.
+                // The error stays as it is, unless another host has taken the tick. A legacy
+                // request has no tick, so a holder or a minimum hold time counts as evidence.
                 return Err(self.skip_taken_tick(client, error, is_legacy).await);
             }
         };
@@ -268,8 +271,11 @@ impl RunArgs {
         self.skipped(&reason)
     }
 
-    /// Acquires the locks from a cluster below feature level 7. Removes an inherited name from
-    /// `caller` where it would let two commands run at the same time.
+    /// Acquires the locks from a cluster below feature level 7.
+    ///
+    /// Such a cluster lets all commands with the same holder name share a grant. A name inherited
+    /// from `OARLOCK_AS` is therefore used only if the command gets a grant of its own, or joins a
+    /// persistent lock of the holder or an enclosing run. Otherwise it is removed from `caller`.
     async fn acquire_legacy(
         &self,
         request: &LockRequest,
@@ -289,8 +295,8 @@ impl RunArgs {
             if let Some(lock) = self.try_inherited_name(holder_name, &request, context).await? {
                 return Ok(lock);
             }
-            // The attempt holds nothing, because under the name this command could share a grant
-            // with a parallel one. Without the name, it queues like any other client.
+            // Under the name, this command could share a grant with a parallel one. It holds
+            // nothing at this point, and queues without the name like any other client.
             *caller = caller.without_holder();
             request.set_caller(caller);
         }
@@ -398,8 +404,9 @@ impl RunArgs {
                     // The margin must fit into the leases, which can be shorter than `--ttl`.
                     let stop_before = Some(self.fit_stop_before(stop_before, &leases));
 
-                    // Starts the guard that renews the leases, unless they are already lost. After
-                    // a failure it releases nothing, which is decided below.
+                    // Starts the guard that renews the leases, unless they are already lost.
+                    // `trust` is the local deadline until which they can be assumed to be held.
+                    // After a failure, the call releases nothing; that is decided below.
                     match client.keep_for_job(leases.clone(), trust, stop_before).await {
                         Ok(lock) => return Ok(lock),
                         Err(error) => (leases, error),
@@ -415,9 +422,11 @@ impl RunArgs {
                         continue;
                     }
 
-                    // A newer build that only queues ends a job's wait to join its holder's grant,
-                    // but would not reject a new request of that job, so send one. `None` compares
-                    // as less, so this retries once for each higher build number.
+                    // A request with a higher build number (`--ci`, `--build`) ends the waits of
+                    // older builds as soon as it queues, even a wait to join the holder's own
+                    // grant. A new request to join is rejected only if the newer build was granted
+                    // the lock, so send one. `None` compares as less, so this retries once for each
+                    // higher build number.
                     let newer_build = failure.extensions.newer_build;
                     if request.holder.is_some() && newer_build > superseded_by {
                         superseded_by = newer_build;

@@ -67,10 +67,10 @@ impl Failure {
     /// of the work may still be running, so the lock-delay applies. `Failed` means that the work
     /// ended by itself.
     pub(super) fn of_command(exit: CommandExit, on_failure: &OnFailureArgs) -> Option<Self> {
-        // A command that was stopped for a waiter (`--give-way`) or canceled by a signal has not
-        // failed, so it never keeps the lock. The exception is a canceled command that has also
-        // exceeded `--at-most`. The exit code does not matter, because it may be that of a signal
-        // handler.
+        // A command that was stopped for a waiter (`--give-way`), or canceled by a signal that this
+        // process forwarded, has not failed, so it never keeps the lock. The exception is a
+        // canceled command that has also exceeded `--at-most`. The exit code does not matter,
+        // because it may be that of a signal handler.
         if exit.gave_way {
             return Some(Self::stopped("the command gave way to a waiter"));
         }
@@ -78,6 +78,9 @@ impl Failure {
             return Some(Self::stopped("the command was told to terminate"));
         }
 
+        // Ctrl-C at the terminal (`was_interrupted`) reaches the command directly, and is not a
+        // cancellation: the command may continue, as `psql` does, and fail later.
+        //
         // The command is stopped before its lease ends, so a lock that counts as lost can often
         // still be kept. The cluster decides that.
         let (result, reason) = if exit.cause == ExitCause::Lost {

@@ -166,8 +166,9 @@ pub(super) fn exit_status(
         log_line(&message);
     }
 
-    // Only the command's group has got the Ctrl-C. An enclosing `oarlock run` needs it too, or it would
-    // take the exit code for an ordinary failure, and skip its lock-delay.
+    // While the command has the terminal, Ctrl-C reaches only its process group. An enclosing
+    // `oarlock run` needs the signal too, or it would take the exit code for an ordinary failure,
+    // and skip its lock-delay. If Ctrl-C has killed the command, `mirror_status` passes it on.
     if exit.was_interrupted && exit.status.code().is_some_and(|code| code != 0) {
         let _ = kill_current_process_group(Signal::INT);
     }

@@ -67,7 +67,7 @@ impl RunFreezeArgs {
         let client = context.client;
         warn_of_missing_slash(client, std::slice::from_ref(scope)).await;
 
-        // The guard needs a lease with its local deadline, which only a renewal returns.
+        // The guard needs a lease with its local deadline (`trust`), which only a renewal returns.
         let frozen = client.freeze(freeze_request(scope, args, caller)).await?;
         let (lease, trust) = client.renew(&frozen.lease_id).await?;
         // `keep` starts the guard. By default, it reports a loss a third of the TTL before expiry.
@@ -77,6 +77,8 @@ impl RunFreezeArgs {
             return Ok(Some(freeze));
         }
 
+        // The scope can include the locks of this command and of its named holder. The drain has to
+        // recognize those grants, or the command would wait for itself.
         let drain = Drain { client, scope, lock, holder_name: caller.holder.as_deref() };
         let result = tokio::select! {
             biased;

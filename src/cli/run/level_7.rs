@@ -142,7 +142,8 @@ async fn leave_shared_grant(client: &Client, lease: &Lease, is_stopped: bool) {
 
 /// Prepares the hand-over of a lease to one that never expires, for `--on-failure keep`: releases
 /// the named holder's other leases on the lock, and removes the maximum hold time. Errors are
-/// ignored here, because the result of the hand-over shows their effect.
+/// ignored here, because the result of the hand-over shows their effect. Temporary errors are
+/// retried until the leases of `lock` are about to expire.
 async fn leave_holder(
     client: &Client,
     lock: &LockGuard,

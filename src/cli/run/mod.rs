@@ -333,6 +333,8 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     // The command is told to stop this long before its lease would expire.
     let stop_before = args.stop_before()?;
     args.apply_ci_defaults()?;
+    // The owner and the holder name of the request. On an old cluster, `acquire` may have to drop
+    // the holder name, so it returns the caller that actually holds the locks.
     let caller = args.caller(globals)?;
 
     // Without a command, this process is a sidecar: it holds the lock for another process, which
@@ -363,7 +365,8 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
         Err(error) => return Err(args.exit_without_lock(&client, error).await),
     };
     let acquired_at = since_boot();
-    // `--give-way` needs the grant's build number. Below feature level 8, the grant may have none.
+    // `--give-way newer` stops the command when a higher build number waits for the lock, so it
+    // needs the grant's number. Below feature level 8, the grant may have none.
     args.options.build = build;
     // A lease that joins a named holder's grant can be shorter than `--ttl`.
     let stop_before = args.fit_stop_before(stop_before, lock.leases());

@@ -301,7 +301,7 @@ impl ProcessTree {
 
         // The program `timeout` forwards signals to the group that it leads, so only it gets one,
         // and only once. Terraform and others treat a second signal as a request to exit without
-        // saving their state.
+        // saving their state. A group's id is its leader's pid, which `id` returns as an integer.
         let mut forwarders = processes.iter().filter(|process| process.name == SIGNAL_FORWARDER);
         if let Some(leader) = forwarders.find(|process| process.id() == group) {
             let is_first_signal = self.forwarded_groups.insert(group);
@@ -323,7 +323,8 @@ impl ProcessTree {
         self.signalled_groups.insert(group);
         match Pid::from_raw(group) {
             Some(group) => send_to_group(group, signal),
-            // The group has no id, because its leader is outside this container.
+            // Group 0 is outside this container. The command starts in the watchdog's group and
+            // cannot join an outside one, so this process is not part of the command.
             None => Ok(()),
         }
     }
@@ -342,8 +343,8 @@ impl ProcessTree {
             }
         }
 
-        // Only its group leads to a hidden process. The command's group comes last, because the
-        // watchdog is in it.
+        // A scan can fail, or omit processes that `/proc` hides (`hidepid`). Those can be reached
+        // only through their groups. The command's group comes last, because the watchdog is in it.
         if !is_complete(&self.scan()) {
             let leaders = stopped.iter().filter(|member| member.group == member.id());
             for group in leaders.map(|leader| leader.pid).chain([self.command_group]) {

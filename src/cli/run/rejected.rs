@@ -18,8 +18,8 @@ impl RunArgs {
     /// commands, so that scripts can distinguish them from typical exit codes of the child command.
     pub(super) async fn exit_without_lock(&self, client: &Client, error: CliError) -> CliError {
         // `--if-held skip` reports success, but only if another client is doing the job or has just
-        // done it. The rejection describes one lock, but others that are frozen or kept after a
-        // failure may keep every client from doing the job.
+        // done it. The rejection describes one lock, but another lock may block every client,
+        // because it is frozen or was left locked by `--on-failure keep`.
         if self.if_held == IfHeld::Skip
             && !self.is_frozen_or_kept(&error.extensions)
             && let Some(problem) = error.problem.as_deref()
@@ -28,9 +28,11 @@ impl RunArgs {
             return self.skipped(&skip::describe_holder(client, problem).await);
         }
 
-        // Below feature level 8, the CLI may have found the newer build itself, and sets only
-        // `newer_build`. The exit code is already `SUPERSEDED` if that build may belong to another
-        // pipeline (`fail_unless_outdated`), and this failure must not turn into a skip.
+        // A request is superseded if one with a higher build number (`--ci`, `--build`) was granted
+        // the lock or waits for it, which may be a reason to skip. Below feature level 8, the CLI
+        // may have found that build itself, and sets only `newer_build`. If the build may belong to
+        // another pipeline, `fail_unless_outdated` has already set `SUPERSEDED`, and that failure
+        // must not turn into a skip.
         let is_superseded =
             error.kind() == Some("superseded") || error.extensions.newer_build.is_some();
         if is_superseded && error.exit_code != SUPERSEDED {

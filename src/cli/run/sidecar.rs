@@ -137,7 +137,9 @@ async fn withdraw_on_failure(
     pending().await
 }
 
-/// Reports this instance as the leader until it has to release the lock.
+/// Reports this instance as the leader until it has to release the lock. The lock counts as lost
+/// `stop_before` ahead of its lease deadline, and the warning about a failed renewal states the
+/// time left until then.
 async fn lead(
     client: &Client,
     args: &RunArgs,

@@ -152,6 +152,7 @@ impl<'a> Supervisor<'a> {
             cause: ExitCause::ByItself,
             is_loss_reported: false,
             stop_signal: None,
+            // Set when `--give-way` stops the command, so that a waiter gets the lock.
             gives_way: false,
             is_canceled: false,
             is_interrupted: false,
@@ -205,7 +206,8 @@ impl<'a> Supervisor<'a> {
                     self.on_loss(&subject, &loss, lock).await;
                 }
 
-                // Timers.
+                // Timers. The terminal is checked shortly after a SIGHUP, which asks for a reload
+                // unless the terminal turns out to have been closed.
                 () = sleep_until_optional(too_long_at), if has_time_limit => self.on_too_long().await,
                 () = sleep_until_optional(self.kill_at) => self.kill_tree().await,
                 () = sleep_until_optional(self.warn_at) => self.warn_of_leftovers(),
@@ -265,6 +267,8 @@ impl<'a> Supervisor<'a> {
                 }
             }
             WatchdogReport::Interrupted => {
+                // The terminal has sent Ctrl-C or Ctrl-\ to the command's whole process group. That
+                // group is skipped when leftover processes are signalled after the exit.
                 self.is_interrupted = true;
                 self.tree.record_signal_to_command_group();
             }
@@ -552,7 +556,9 @@ impl<'a> Supervisor<'a> {
         // SIGTSTP is Ctrl-Z. The other two signals mean that the command used the terminal from the
         // background.
         let mut needs_terminal = signal != Signal::TSTP;
-        // After the first of two reports, the command's group already has the terminal.
+        // The watchdog can report such a signal twice: when it receives the signal itself, and when
+        // the command is suspended. By the second report, the command's group may already have the
+        // terminal.
         let command_group = self.setup.watchdog.pid;
         let is_available = terminal.is_foreground() || terminal.is_foreground_group(command_group);
         if !needs_terminal || !is_available {

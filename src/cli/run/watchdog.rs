@@ -147,6 +147,9 @@ impl Watchdog {
                 Some((pid, status)) => self.on_child_event(pid, status).await,
                 None => return self.on_last_child_reaped().await,
             },
+            // On a system where the watchdog cannot adopt orphans, descendants can outlive its last
+            // child. Their exit causes no child event, so the tree is then polled until it is
+            // empty.
             () = sleep_until_optional(self.poll_at) => return self.poll_tree().await,
         }
         ControlFlow::Continue(())

@@ -150,7 +150,8 @@ fn looks_like_setting(name: &str) -> bool {
     name.chars().all(|c| c.is_ascii_lowercase() || c == '_')
 }
 
-/// Parses a string as a value of the default's type. The error describes the expected type.
+/// Parses a string as a value of the default's type, ignoring whitespace and quotes around the
+/// value and around each comma-separated word. The error describes the expected type.
 fn coerced(raw: &str, default: &Value) -> Result<Value, &'static str> {
     let input = text::value(raw);
     match default {
@@ -170,6 +171,7 @@ fn coerced(raw: &str, default: &Value) -> Result<Value, &'static str> {
         Value::Array(_) => parse_toml_value(input)
             .filter(Value::is_array)
             .ok_or("a TOML array (see docs/reference/configuration.md)"),
+        // No setting is a date or a table, so those types need no parser.
         Value::String(_) | Value::Datetime(_) | Value::Table(_) => {
             Ok(Value::String(input.to_owned()))
         }
