@@ -325,13 +325,16 @@ impl Continuation<'_> {
         } = request;
         let claims = claims.as_slice();
 
-        // Only a named holder can join.
+        // Only a named holder can join. That rules out `job_start`, the start of a scheduled job,
+        // which cannot have a holder. `any_count`, the number of locks needed from a pool, only
+        // selects among the locks that are checked below.
         let AcquireExtras { options, holder, take_over, any_count: _, job_start: _, encoding: _ } =
             extras.as_deref()?;
         let AsHolder { id: holder_id, kind, only_if_held: _ } = holder.as_ref()?;
 
         // `options_add_nothing` checks the hold times for each lock. `except` applies only to a
-        // freeze, which is rejected below.
+        // freeze, which is rejected below. `priority` only orders waiters, and the run already
+        // holds its locks.
         let AcquireOptions {
             build,
             pipeline,
@@ -385,7 +388,8 @@ impl Continuation<'_> {
             // A command that inherited the holder name from its environment could queue behind a
             // parallel command of that holder. As `CommandScoped`, it joins instead.
             LeaseKind::CommandScoped | LeaseKind::Inherited { .. } => LeaseKind::CommandScoped,
-            // This restates the persistent lease that the run has, and must not prolong it.
+            // This restates the persistent lease that the run holds, and must not prolong it.
+            // `is_background` affects only how a lease waits.
             LeaseKind::Persistent { ttl, is_background: _ } => {
                 if *ttl == NewHolderTtl::Never || !self.extends_no_ttl(holder_id, *ttl, &leases) {
                     return None;

@@ -71,8 +71,8 @@ impl LeaderService {
             return Ok(Admission::Rejected(rejection));
         }
         // The receipt reserves what the command adds to the usage, until the state includes it.
-        // With `Grouping::Batched`, the quotas on locks and sessions are not checked in advance for
-        // a transaction.
+        // For a transaction that arrives in a batch (`Grouping::Batched`), the quota on locks is
+        // left to the state machine, because the commands before it may release locks.
         let (command, receipt) = match payer {
             Some(payer) => {
                 let (charged, receipt) = self.charge(payer, command, grouping)?;

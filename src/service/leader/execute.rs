@@ -130,6 +130,7 @@ impl LeaderService {
                 }
             };
 
+            // `lock` and the position are only for the trace span.
             match self.wait(&mut waiter, lock, queued.position, &mut leadership, own_deadline).await
             {
                 WaitEnd::Woken(Wake::Granted(grant)) => {
@@ -141,10 +142,12 @@ impl LeaderService {
                 }
                 WaitEnd::Woken(Wake::Ended(ended)) => {
                     waiter.settle();
+                    // Unlike `response`, `reject` also counts the rejection in the metrics.
                     return Ok(self.reject(lease_gone(ended)));
                 }
                 WaitEnd::OwnTimeout(ended) => {
-                    // Detaches the lease unless another request waits for it here.
+                    // Only this request has timed out, and the lease stays queued. Dropping the
+                    // waiter detaches the lease unless another request waits for it here.
                     drop(waiter);
                     return Ok(self.response(ResponseBody::Outcome(lease_gone(*ended))));
                 }
@@ -301,6 +304,9 @@ impl LeaderService {
     /// A waiter is attached while its client is presumed connected. A leader that regains its
     /// quorum detaches all waiters and signals a leadership change, although it still serves. The
     /// result is then `Detached`, and the caller attaches again.
+    ///
+    /// `lock` and `position` only describe the wait in its trace span. `lock` is `None` unless the
+    /// command is an acquire of one lock without options.
     async fn wait(
         &self,
         waiter: &mut Waiter<'_>,
@@ -326,6 +332,8 @@ impl LeaderService {
                 None => std::future::pending().await,
             }
         };
+        // The order is fixed, so that a grant that has already arrived wins over a leadership
+        // change, a shutdown or a timeout.
         let end = tokio::select! {
             biased;
             wake = waiter.woken() => wake.map_or(WaitEnd::LeaderLost, WaitEnd::Woken),

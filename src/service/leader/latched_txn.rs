@@ -17,10 +17,11 @@ use crate::rpc::messages::{NOT_PARKED, ResponseBody, RpcResponse};
 impl LeaderService {
     /// Acquires the latches, which are in-memory FIFO mutexes per lock, and proposes the
     /// transaction if its preconditions hold. Otherwise the response contains the current state,
-    /// and the latches are parked: they stay held for a short time, until the caller retries with
-    /// their `latch_id`. A transaction without writes is served as a linearizable read (P6 in
-    /// `docs/guarantees.md`) and creates no log entry. Nothing is parked for a first attempt that has
-    /// waited behind such a read.
+    /// and the latches are usually parked: they stay held for a short time, until the caller
+    /// retries with their `latch_id`.
+    ///
+    /// A transaction without writes is served as a linearizable read (P6 in
+    /// `docs/guarantees.md`) and creates no log entry.
     pub(super) async fn execute_latched(
         &self,
         credential_id: Option<&str>,
@@ -81,13 +82,18 @@ impl LeaderService {
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(txn, now));
         let id = if latch_id.is_none() && self.latches.has_barrier_since(&guard, arrived_at) {
-            // A transaction before this one had nothing to write, or has timed out. A retry with an id
-            // is always parked, so that a writer cannot starve.
+            // A read barrier has succeeded while this first attempt waited, so `views` is
+            // linearizable. Either an earlier transaction had nothing to write, like the loser of a
+            // race for a lock, or its gateway has not retried in time. The same is likely for this
+            // transaction, so parking would only delay the queue. A retry with an id is always
+            // parked, so that a writer cannot starve.
             NOT_PARKED
         } else {
             // A gateway that was too slow last time gets longer, or it would lose every conflict.
             let timeout = if has_timed_out { SLOW_PARK_TIMEOUT } else { PARK_TIMEOUT };
             let replicator = Arc::clone(&self.replicator);
+            // The barrier runs only if the latches time out. The transactions that wait for them
+            // then take the branch above, instead of timing out one after another.
             let read_barrier = async move { replicator.read_barrier().await.is_ok() };
             self.latches.park(guard, timeout, read_barrier)
         };

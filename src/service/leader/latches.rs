@@ -162,7 +162,11 @@ impl LatchManager {
     }
 
     /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
-    /// After a timeout, `read_barrier` runs under the latches, and returns whether it has succeeded.
+    ///
+    /// A gateway that hangs may have more transactions queued, and each would be parked for the
+    /// full timeout. After a timeout, `read_barrier` therefore runs before the latches are
+    /// released. If it returns true, a quorum has confirmed the local state. First attempts that
+    /// were already queued then get that state as a linearizable result, and are not parked.
     pub(super) fn park(
         &self,
         guard: LatchGuard,
@@ -183,6 +187,8 @@ impl LatchManager {
             sleep(timeout).await;
             let Some(guard) = latches.resume(id) else { return };
 
+            // A barrier is valid only for transactions that arrived before it started. Moments come
+            // from a counter that orders these events.
             let started_at = latches.next_moment();
             if read_barrier.await {
                 latches.record_barrier(&guard, started_at);

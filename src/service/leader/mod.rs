@@ -126,12 +126,16 @@ impl LeaderService {
             expiry_timer: ExpiryTimer::default(),
             latches: LatchManager::default(),
             proposed_locks: Semaphore::new(execute::PROPOSED_LOCKS_MAX),
+            // Requests take turns to propose an `Advance` of the lease clock, because one such
+            // entry expires many leases.
             advance_mutex: Mutex::default(),
             membership_mutex: Mutex::default(),
             credential_mutex: Mutex::default(),
             schedule_mutex: Mutex::default(),
             changed_schedules: ChangedSchedules::default(),
+            // The Redis protocol later registers its handler for queries about connected clients.
             client_query: OnceLock::new(),
+            // The state for fetching the signing keys of JWT issuers.
             key_refresh: KeyRefresh::default(),
         }
     }

@@ -69,7 +69,8 @@ pub(crate) async fn query_local(replicator: &dyn Replicator, query: &Query) -> R
         }
 
         // The remaining queries scan many locks or grants. They read in chunks, because a read
-        // blocks the application of log entries, and are boxed to keep this future small.
+        // blocks the application of log entries, and are boxed to keep this future small. A listing
+        // copies the holders and waiters of each lock, so its chunks are measured in those clients.
         Query::Locks { prefix, after, limit } => {
             let search = PageBuilder::new(prefix, after.as_deref(), as_count(*limit));
             let page = read_in_chunks(replicator, search, CLIENTS_PER_CHUNK, Machine::list_locks);

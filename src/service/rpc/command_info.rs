@@ -206,6 +206,8 @@ impl<'a> CommandInfo<'a> {
 
         // The label is the name in traces. A single lock with extras gets this label too.
         let info = Self { label: "acquire-many", claims: acquire.claims(), ..info };
+        // A freeze is an acquire of a reserved lock name, and has its own action in the audit log.
+        // The extras do not include the name, so they cannot show whether the acquire is a freeze.
         match &acquire.extras {
             Some(extras) => info.with_extras(extras, acquire.is_freeze()),
             None => info,
@@ -264,6 +266,9 @@ impl<'a> CommandInfo<'a> {
                 self.queueing = None;
             }
         }
+
+        // For every kind of lease, count the bytes of the holder's name and set `holder`, from
+        // which the HTTP API builds its response.
         self.of_holder(&holder.id)
     }
 

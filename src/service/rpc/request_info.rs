@@ -264,6 +264,7 @@ impl<'a> RequestInfo<'a> {
                 Self::credential_change("create-token", Effect::Write)
                     .since_cluster_level(LEVEL_OF_WORKLOADS)
             }
+            // This credential also accepts the workload's JWTs for some time after their expiry.
             CredentialRequest::CreateForExtendedWorkload { .. } => {
                 Self::credential_change("create-token", Effect::Write)
                     .since_cluster_level(LEVEL_OF_EXTENDED_JWTS)

@@ -164,8 +164,10 @@ impl KnownIdentity<'_> {
     }
 }
 
-/// Returns the identity `only_name` if it has a credential or, with `None`, all identities that
-/// have a credential or stored settings.
+/// Returns all identities that have a credential or stored settings.
+///
+/// `only_name` restricts the result to the caller's own identity. The caller has authenticated with
+/// a credential of that identity, so the stored settings need not be searched.
 fn known_identities<'a>(
     replicator: &dyn Replicator,
     index: &'a CredentialIndex,

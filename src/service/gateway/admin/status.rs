@@ -84,9 +84,7 @@ impl Service {
 
         // The status shows the limits of ordinary callers, without the reserve for operators.
         let has_force = false;
-        // `stoppages` are the alarms that block grants. `fills` has the usage of each limit, where
-        // "answers" is the deduplication table. `open_identities` and `usage` are left to
-        // `metrics_state`.
+        // `open_identities` and `usage` are left to `metrics_state`.
         NodeState {
             status: self.replicator.status(),
             leadership,
@@ -94,9 +92,13 @@ impl Service {
             lease_now: self.replicator.lease_now(),
             staleness: self.replicator.staleness(),
             calls_waiting: calls_waiting.used,
+            // Scheduled freezes that should be active by now, but were never created.
             freezes_missing: self.missing_freezes(),
             ready: self.readiness().is_ok(),
+            // The alarms that block grants.
             stoppages: if leadership.serving_here { self.leader.alarms() } else { Vec::new() },
+            // The usage of each limit. "answers" counts the entries of the deduplication table, and
+            // "builds" the locks that store the build number of their latest deployment.
             fills: vec![
                 ("access-tokens", LimitUsage::of(credentials.valid, CREDENTIALS_MAX)),
                 ("join-tokens", self.leader.invitations()),

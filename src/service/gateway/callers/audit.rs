@@ -137,8 +137,10 @@ impl Service {
         }
         let mut subject = subject(request);
         if let RpcRequest::Schedules(ScheduleRequest::Remove { id }) = request {
-            // Log the name or prefix that the scheduled freeze (`plan`) covers. Its id is client
-            // input, and means nothing once the schedule is removed.
+            // The id is client input, and means nothing once the schedule is removed, so log the
+            // name or prefix that the scheduled freeze (`plan`) covers. `of_freeze` converts that
+            // name into the reserved lock name of its freeze, which the audit log prints as the
+            // plain name.
             let plan = record(self.replicator.as_ref(), &key_of(id)).as_ref().and_then(read);
             subject.locks = plan.iter().map(|plan| plan.covers.of_freeze()).collect();
         }

@@ -80,6 +80,9 @@ impl Service {
         // The verdict depends on what the JWT's run (its CI job or pod) holds. A stale state may
         // lack the run's lease, or still show it after another run has taken the name.
         self.catch_up_within(context).await?;
+
+        // A follower's lease clock stands still between log entries. An edit of a lease states its
+        // new end relative to the leader's clock, so for an edit the time is read from the leader.
         let now = self.lease_time_for(context, &request).await?;
         match self.verdict(caller, &request, now) {
             // `AllowNow` holds only for the latest state, which this node has after the catch-up.
@@ -103,8 +106,9 @@ impl Service {
         }
     }
 
-    /// Returns the context in which a request uses a lock that has no lease id, as those of
-    /// Terraform and Tracker. `has_id` recognizes the payload of that lock.
+    /// Returns the context in which a request uses a lock whose client knows no lease id, as in the
+    /// lock APIs of Terraform and of the deployment tool Tracker. These protocols store a lock id
+    /// of their own in the payload. `has_id` tests whether a payload belongs to the client's lock.
     ///
     /// An expired JWT gets a context for the current grant of the lock if it has acquired that
     /// lock, and `None` if the lock of a `KeySearch::Name` is free. Otherwise it is rejected. Any

@@ -85,7 +85,9 @@ impl Service {
                 let lease = replicator.with_machine(|machine| machine.lease(id));
                 matches!(lease, LeaseView::Held(_) | LeaseView::Waiting { .. })
             }
-            // A failure report has work to do as long as one of its leases is left.
+            // A client whose job has failed reports all leases of the job in one request, which
+            // releases or keeps them. That request has an effect as long as one of the leases is
+            // left.
             UpkeepTarget::Leases(ids) => {
                 ids.iter().any(|id| self.is_live(UpkeepTarget::Lease(*id)))
             }

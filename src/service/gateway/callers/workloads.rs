@@ -179,7 +179,9 @@ impl Service {
             Err(error) => error,
         };
 
-        // The rejection must not be final while a later fetch may still bring the key.
+        // The rejection must not be final while a later fetch may still bring the key. Fetches are
+        // rate-limited and can fail, so only a comparison with `issuers_before_fetch` shows whether
+        // the keys were really fetched during this request.
         if let JwtError::UnknownKey(issuer_name) | JwtError::Signature(issuer_name) = &error
             && self.may_fetch_key_later(text, issuer_name, &issuers_before_fetch)
         {

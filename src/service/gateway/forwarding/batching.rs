@@ -138,6 +138,8 @@ impl Service {
         if retry != RetryPolicy::Idempotent {
             return None;
         }
+        // The leader holds back a burst of acquires with many locks, so that other commands can
+        // overtake them. The rest of the batch would have to wait with such an acquire.
         if large_acquire_size(command).is_some() {
             return None;
         }

@@ -203,6 +203,8 @@ fn is_txn_conflict(txn: &Txn, received: &RpcResponse) -> bool {
 /// Merges the results of the force releases by token. Returns `None` if none of them ended a grant.
 /// The holders have then changed since they were read, and the caller starts over.
 fn merge_force_releases(received: RpcResponse) -> Result<Option<RpcResponse>, ServiceError> {
+    // `split_response` turns a response that is not a batch into this many errors. One is enough,
+    // because the loop returns at the first error.
     let errors_if_no_batch = 1;
     let RpcResponse { now, body: results } = split_response(Ok(received), errors_if_no_batch);
     let is_not_applied =

@@ -369,9 +369,11 @@ impl Service {
         // Describe the request in its trace span. If it names no lock, the response may.
         let has_lock_name = span_attributes::of_call(&request, traces::record);
         let may_wait = RequestInfo::of(&request).wait().is_some();
-        // After one call of a series has timed out, the client no longer waits for the others.
-        // A series is several calls whose responses the client awaits together. Only a write that
-        // continues after a disconnect, such as a release by id, is still sent.
+
+        // A series is several calls whose responses the client awaits together. After one call has
+        // timed out, the client no longer waits for the others. Only a write with the policy
+        // `Continue`, such as a release by id, is still sent. Reads have that policy too, so they
+        // need a separate test.
         let is_too_late = context.is_overdue()
             && (matches!(request, RpcRequest::Read(_))
                 || request.disconnect_policy() != DisconnectPolicy::Continue);
@@ -380,6 +382,9 @@ impl Service {
             request,
             has_ended: false,
             credential_id: caller.id(),
+            // The attempts fill in the rest: whether one is under way, when the client was last
+            // seen connected, which attempt has lost its response, and the original acquire while a
+            // retry attaches to its lease.
             is_in_flight: false,
             connected_at: None,
             ambiguous: None,
@@ -510,7 +515,11 @@ impl Service {
             }
 
             let term = current.term;
+            // If the response is lost, a peer may still have the attempt on an old connection, and
+            // execute it after the retry. A local attempt (`None`) leaves no such copy.
             let sent_to = if leader == self.node_id { None } else { Some(leader) };
+            // If this future times out or is dropped during the attempt, the flag shows that a
+            // write may have been applied. The flag no longer matters once a result is returned.
             pending.is_in_flight = true;
             let result = if leader == self.node_id {
                 let credential_id = pending.credential_id.as_deref();

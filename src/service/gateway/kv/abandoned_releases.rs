@@ -30,14 +30,19 @@ pub(super) fn release_by_value(txn: &Txn) -> Option<TxnOp> {
 }
 
 impl Service {
-    /// Releases each key that has its value, if the key is unchanged since a grant with a fencing
-    /// token of at most `token_max`.
+    /// Completes the releases of a client that has disconnected. A key is released only if it has
+    /// the expected value, and has not been written since its grant.
+    ///
+    /// Grants with a fencing token of at most `token_max` are known to be older than the
+    /// disconnect. A later grant is left alone, because the client may have acquired the key again
+    /// with the same value.
     pub(super) async fn finish_releases(
         &self,
         context: &RequestContext,
         releases: Vec<TxnOp>,
         token_max: Token,
     ) -> Result<(), ServiceError> {
+        // The disconnect has cancelled the original context, which would stop these writes too.
         let context = context.detached();
         for mut release in releases {
             let keys = self.read_keys(&context, [release.name.clone()].into()).await?;

@@ -248,7 +248,8 @@ impl Service {
 
     /// Runs a read-modify-write closure on these keys, and reruns it until its writes commit
     /// against exactly the state that it read. Conflicting writers are served in FIFO order.
-    /// An error of the closure is returned immediately.
+    /// An error of the closure is returned immediately. The result has the closure's value and, if
+    /// the writes have acquired keys, the lowest of their fencing tokens (`first_token`).
     ///
     /// After a conflict, the leader keeps the keys latched ("parked"), which makes other writers
     /// wait until the next commit, or until the latches time out. A closure that only renews TTLs
@@ -339,8 +340,11 @@ impl Service {
     }
 
     /// Proposes writes in one transaction, on the precondition that all keys are unchanged.
-    /// After `Conflict(None)`, the caller must read the keys again. `Conflict(Some(_))` has them. A
-    /// latch is a mutex on a key at the leader, which lets competing transactions take turns.
+    /// After `Conflict(None)`, the caller must read the keys again. `Conflict(Some(_))` has them.
+    ///
+    /// A latch is a mutex on a key at the leader, which lets competing transactions take turns.
+    /// After a conflict, the leader usually parks the latches: it keeps them for the retry that
+    /// presents their id.
     async fn commit(
         &self,
         context: &RequestContext,
@@ -348,8 +352,9 @@ impl Service {
         writes: WriteSet,
         progress: &mut Progress,
     ) -> Result<Commit, ServiceError> {
-        // The writes of a client that has gone are not sent. A transaction without writes frees its
-        // latches, for which others would wait until they time out.
+        // `transact_latched` sends no writes for a client that has disconnected, so others would
+        // wait for its parked latches until they time out. A transaction without writes is still
+        // sent, and frees the latches. `NoLeader` is the error that means "not applied".
         if context.is_cancelled() && progress.has_parked_latches() {
             let command = as_command(keys, WriteSet::default());
             self.transact_latched(context, progress.latch_id.take(), command).await?;
@@ -360,13 +365,16 @@ impl Service {
         let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
 
         let latched = match response.body {
-            // The leader returns the current state, and usually keeps the keys latched for the retry.
             LatchedTxnResult::Conflict { id, views } => {
-                // Without an id, the retry counts as a first attempt, and can lose with others again.
+                // Without an id, the retry counts as a first attempt, for which the leader may
+                // again park nothing. Any id, even `NOT_PARKED`, makes the leader park the latches
+                // at the next conflict, so that this transaction cannot starve.
                 let presents_id = id != NOT_PARKED || progress.conflicts >= UNPARKED_CONFLICTS_MAX;
                 progress.latch_id = presents_id.then_some(id);
                 // The views follow the order of the operations, which start with the keys read.
                 let views = keys.views.keys().cloned().zip(views).collect();
+                // The leader returns `NOT_PARKED` only after a quorum has confirmed its state, so
+                // those views are linearizable. Other views may come from a deposed leader.
                 let age =
                     if id == NOT_PARKED { ReadFreshness::Current } else { ReadFreshness::Leader };
                 Some(KeySnapshot { views, now: response.now, age })
@@ -637,6 +645,7 @@ fn as_command(keys: &KeySnapshot, mut writes: WriteSet) -> Command {
         ops.push(TxnOp { name, precondition, mutation });
     }
 
+    // `messages` are publish/subscribe messages, which the transaction publishes with its writes.
     // New grants end together with the named holder `bound_to`, if there is one.
     Txn { ops, messages: writes.messages, holder: writes.bound_to.map(Box::new) }.into()
 }

@@ -66,7 +66,9 @@ impl Service {
             self.send(context, typed::holder(holder.id.clone())).await?;
         }
         // That read checks only the feature level of named holders. The options of a named holder,
-        // or a pipeline name, may need a higher one.
+        // or a pipeline name, may need a higher one. The level of other requests is not checked. A
+        // dry run is always built as an acquire with options, so `command.level()` can be higher
+        // than the level of the real request.
         let checks_level = acquire.holder().is_some() || acquire.pipeline().is_some();
         if is_permitted && checks_level && self.is_below_level(command.level()) {
             return Err(ServiceError::NotUpgraded);

@@ -60,10 +60,12 @@ fn merge(mut merged: RecentGrants, other: RecentGrants) -> RecentGrants {
     });
 
     // The result is complete only from the later of the two times. An input that has scanned no
-    // grant has `None`, which `max` ignores. The earlier cursor makes the next search skip nothing
-    // under either prefix.
+    // grant has `None`, which `max` ignores.
     merged.complete_from_wall_ms = merged.complete_from_wall_ms.max(other.complete_from_wall_ms);
     merged.has_more |= other.has_more;
+
+    // `next` is the position in the history from which a later search looks for newly ended grants.
+    // The lower position makes that search skip nothing under either prefix.
     merged.next = merged.next.min(other.next);
     merged
 }

@@ -153,6 +153,8 @@ impl LeaderService {
         {
             let published = self.fetch_keys(&issuer).await;
             has_failed = published.is_err();
+            // A failure is stored too: the issuer keeps its keys, and the recorded error makes the
+            // periodic scan retry. `exclusively` serializes changes of credentials and issuers.
             if let Err(error) = self.exclusively(self.store_keys(&name, &issuer, published)).await {
                 tracing::warn!(issuer = name, %error, "cannot store the keys of an issuer");
                 has_failed = true;
