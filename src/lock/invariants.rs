@@ -49,7 +49,9 @@ fn check_lifetime(lease: &Lease, held: &GrantState) -> Result<(), String> {
     )?;
     ensure(payload.version > 0, "payload has version 0")?;
 
-    // The TTL is stored with the payload, so the lifetime of the lease itself is `Forever`.
+    // Only a transaction creates a lease with a payload, and gives it no request id. Such a lease
+    // never waits, so it has no deadline by which a disconnected waiter must claim its grant
+    // (`claim_until`). The TTL is stored with the payload, so the lifetime is `Forever`.
     let is_plain = lease.mode == Mode::Exclusive
         && lease.lifetime == LeaseLifetime::Forever
         && lease.request_id.is_none()
@@ -199,8 +201,9 @@ impl Machine {
         lease_ids.filter_map(|id| self.leases().get(&id)).map(|lease| lease.mode).collect()
     }
 
-    /// Checks that the holders of a lock may hold it together (invariant 1): there is only one, all
-    /// are shared, or all have permits of a semaphore within its limit.
+    /// Checks that the holders of a lock may hold it together: there is only one, all are shared,
+    /// or all have permits of a semaphore within its limit. This is invariant 1, and the exclusion
+    /// guarantee P1 in `docs/guarantees.md`.
     fn check_compatibility(&self, lock: &Lock) -> Result<(), String> {
         let limit = self.check_permit_pool(lock)?;
         let modes = self.modes_of(self.table().holders(lock).map(|(_, lease_id)| lease_id));
@@ -374,6 +377,8 @@ impl Machine {
     fn check_lock_counts(&self) -> Result<(), String> {
         let closed = self.count_locks(|lock| lock.extras().closed_until.is_some());
         ensure(self.closed_count() == closed, "count of unavailable locks is wrong")?;
+        // A lock stores the latest granted build number of each CI pipeline, and the last run of
+        // its scheduled job (the tick).
         let builds = self.sum_over_locks(|lock| lock.stored_builds().count());
         ensure(self.build_count() == builds, "build count is wrong")?;
         let ticks = self.count_locks(|lock| lock.extras().tick.is_some());
@@ -388,6 +393,7 @@ impl Machine {
         let is_consistent = self.table().freeze_index == self.rebuilt_freeze_index();
         ensure(is_consistent, "freeze index is inconsistent")?;
 
+        // Grants to waiters are deferred to a later command when a command reaches its work limit.
         let mut deferred = BTreeSet::new();
         for (name, lock) in self.locks().iter() {
             if let Some(since) = lock.extras().deferred_at {

@@ -233,6 +233,8 @@ impl Machine {
             if rules.bounds_work() {
                 ctx.grant_budget = GrantBudget::of(command, &self.limits);
             }
+            // The kind of command decides how much overdue work, such as expiries, precedes it:
+            // little for a client's command, and more for an `Advance`.
             self.advance(*at, command, &mut ctx);
             outcomes.push(self.run(command, &mut ctx));
             // A command only records which named holders it has changed. The consequences, such as
@@ -329,10 +331,13 @@ impl Machine {
             Operation::Advance => Ok(Outcome::Done),
             Operation::Acquire(acquire) => self.run_acquire(acquire, ctx),
             Operation::Attach { lease_id } => {
+                // Mark the waiter as connected again, in addition to returning its state.
                 let attaches = true;
                 self.resume(*lease_id, attaches, ctx)
             }
             Operation::Detach { lease_id } => Ok(self.detach(*lease_id)),
+            // The client has closed its connection and probably exited, so it gets a shorter grace
+            // period than after `Detach`.
             Operation::DetachClosed { lease_id } => Ok(self.detach_closed(*lease_id)),
             Operation::DetachAll => Ok(self.detach_all(ctx)),
             Operation::Renew { lease_id } => self.renew(*lease_id, ctx),
@@ -356,6 +361,7 @@ impl Machine {
             Operation::ReleaseHolder(release) => self.release_holder_once(release, ctx),
             Operation::Edit(edit) => self.edit(edit, ctx),
             Operation::ReportFailure(report) => self.report_failure(report, ctx),
+            // A kept lease holds its lock after a failed job, until a client releases it.
             Operation::ReleaseKept(release) => self.release_kept(release, ctx),
         }
     }

@@ -145,9 +145,10 @@ impl RaftReplicator {
         let clock_step_max = params.election_timeout_min;
         let lease_clock = LeaseClock::new(clock_step_max);
         // The replicator owns the batcher, so the batcher reads state through callbacks.
-        // `lease_end` is the end of the leader lease, and `level` the feature level (version of the
-        // replicated rules) that all members support. `ahead` counts a lock's waiters: an acquire
-        // that will only queue can be delayed, to share a log entry with later commands.
+        // `lease_end` is the end of the leader lease. `level` is the feature level (version of the
+        // replicated rules) that all members support, and rises only if all have responded within
+        // `leader_lease`. `ahead` counts a lock's waiters: an acquire that will only queue can be
+        // delayed, to share a log entry with later commands.
         let lease_end = lease_end_reader(&params.raft, Arc::clone(&is_only_voter), leader_lease);
         let level = common_level_reader(&params.raft, Arc::clone(&params.peers), leader_lease);
         let wall_ms = params.wall_ms;
@@ -171,13 +172,16 @@ impl RaftReplicator {
             is_only_voter,
             transferring: watch::Sender::new(None),
             staleness_tracker: Mutex::new(staleness_tracker),
+            // The leader's latest comparison of state hashes: overall, and with each voter.
             hash_check: Mutex::default(),
             last_comparisons: Mutex::default(),
             stall_detector: Mutex::default(),
             elections: RecentEvents::default(),
             election_timeout_min: params.election_timeout_min,
+            // The last time at which this node could forward requests to each member.
             connected_at: Mutex::default(),
             is_saving_vote: params.is_saving_vote,
+            // The reasons for which this node currently starts no election.
             election_blocks: Mutex::default(),
             vote_sync_time: Mutex::default(),
             disk_is_low: params.disk_is_low,

@@ -263,6 +263,7 @@ impl Acquire {
         hasher.metadata(&self.metadata);
         let Some(extras) = &self.extras else { return hasher.finish() };
 
+        // The duration of a freeze is not hashed: a retry with the same end time has a shorter one.
         hash_options(&mut hasher, &extras.options, self.is_freeze());
         if is_extended(extras) {
             extended_fingerprint(self, extras, hasher.finish())
@@ -298,14 +299,17 @@ fn extended_fingerprint(acquire: &Acquire, extras: &AcquireExtras, with_options:
         hasher.bytes(&[*count]);
     }
 
-    // A request for persistent leases, which outlive their client, is identified by its holder and
-    // locks only. Repeating it updates those leases, so it may change everything else.
+    // A request for persistent leases, which outlive their client, is identified only by its
+    // holder, its locks and how many of those it needs (`any_count`). Repeating the request updates
+    // those leases, so it may change everything else.
     if holder.as_ref().is_some_and(|holder| matches!(holder.kind, LeaseKind::Persistent { .. })) {
         for claim in acquire.claims() {
             hasher.text(claim.name.as_str());
         }
     } else {
         hasher.number(with_options);
+        // A take-over revokes the current holders of the lock. The released hash omits its details,
+        // such as the reason, so a retry may change them.
         hasher.bytes(&[u8::from(take_over.is_some())]);
     }
     hasher.finish()

@@ -112,6 +112,8 @@ impl Machine {
         let stored = lease.extras.as_mut()?.payload.as_mut()?;
         let LeaseState::Held(held) = &mut lease.state else { return None };
 
+        // `Keep` must not restart the deadline. `replacing` uses the old TTL only for `Keep`, so
+        // here it merely converts the new one.
         if ttl != NewTtl::Keep {
             stored.ttl = ttl.replacing(stored.ttl);
             held.expires_at = stored.ttl.map(|ttl| self.clock.plus_ms(ttl.ms()));
@@ -171,7 +173,8 @@ impl Machine {
     /// client identifies the grants.
     pub(crate) fn swap_locks(&mut self, one_id: LeaseId, other_id: LeaseId) {
         // The ids come from the list of the request's leases, which the import of a snapshot does
-        // not verify. A lease may therefore be missing.
+        // not verify. A lease can be missing only if that snapshot was corrupt. The other lease is
+        // then dropped too, without an event.
         let one = self.take_for_swap(one_id);
         let other = self.take_for_swap(other_id);
         let (Some(mut one), Some(mut other)) = (one, other) else { return };

@@ -77,6 +77,7 @@ impl Machine {
 
             let runs = search.runs.remove(&name);
             let lock = self.locks().get(&name).unwrap_or(Lock::free());
+            // `summarize` scans the metadata of one holder for a report that its job has failed.
             effort = effort.saturating_add(self.failed_holder_cost(&name, lock).max(1));
             search.summaries.locks.push(self.summarize(name, lock, runs));
         }

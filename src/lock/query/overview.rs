@@ -280,6 +280,8 @@ impl Machine {
             }
             visit.next_token = Token(token.0.saturating_add(1));
             if let Some(lease) = self.leases().at(slot_id) {
+                // Several leases can share a grant. Search the one that clients are shown, which is
+                // the lease that outlives the running commands, if there is one.
                 let shown = self.visible_lease(lease);
                 visit.search_client(words, &shown.owner, &shown.metadata);
             }
@@ -308,6 +310,8 @@ impl Machine {
     /// Counts a lock whose clients have been read, and keeps its name if it may be on the page.
     fn count_lock(&self, search: &mut OverviewSearch, visit: &mut LockVisit, lock: &Lock) {
         let name = &visit.name.clone();
+        // `unvisited` has the locks from the history, which are visited last unless the scan of the
+        // lock table finds them.
         search.unvisited.remove(name);
         let is_held = !lock.holders.is_empty();
         let overview = &mut search.overview;
@@ -329,6 +333,8 @@ impl Machine {
             overview.longest_waiter = Some((since, name.clone(), waiter));
         }
 
+        // A run is a grant whose work is over. If the search includes runs, `last_run` scans the
+        // metadata of a holder for a failure report, and falls back to the last ended grant.
         let last_run = self.last_run(search, name, lock);
         if search.params.includes_runs {
             visit.spend(self.failed_holder_cost(name, lock));
@@ -395,10 +401,14 @@ impl Machine {
             search.page_bytes = search.page_bytes.saturating_add(view.text_bytes());
             search.overview.locks.push(view);
             let lock = lock.unwrap_or(Lock::free());
+
+            // The last run is a holder whose job has failed, or else the grant that ended last.
+            // Detecting such a holder requires a scan of its metadata.
             effort = effort.saturating_add(self.failed_holder_cost(&name, lock));
             if let Some(run) = self.last_run(search, &name, lock) {
                 search.overview.last_runs.insert(name.clone(), run);
             }
+
             // List the lock if only a minimum hold time keeps it closed. Older feature levels do
             // not store lock-delays, so they cannot rule out that one also applies.
             if self.rules().stores_lock_delays() && self.is_in_min_hold(&name, self.now()) {

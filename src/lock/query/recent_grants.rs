@@ -222,7 +222,8 @@ impl Machine {
             for (_, lease_id) in self.table().holders(lock).take(HOLDERS_SHOWN_MAX) {
                 if let Some(grant) = self.present_grant(lease_id) {
                     search.add(&grant);
-                    // The build number of a held grant is copied into its metadata.
+                    // `present_grant` rebuilds the metadata if the request had a CI build number to
+                    // add, so its cost grows with the size of the metadata.
                     effort = effort.saturating_add(grant.metadata.scan_cost());
                 }
                 effort = effort.saturating_add(COST_PER_COPY);

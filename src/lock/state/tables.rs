@@ -141,6 +141,8 @@ impl Tables {
         {
             holder.insert(lease_id, &lease.name, lease.status(), link.role);
         }
+        // Waiters with a CI build number are indexed by pipeline, because a newer build supersedes
+        // the older waiting builds of its pipeline.
         if let Some(waiting) = lease.waiting_build() {
             lock.change_builds(lease.pipeline(), |builds| builds.waiting.insert(waiting));
         }
@@ -199,11 +201,13 @@ impl Tables {
             && let Some(covered) = lease.name.frozen()
             && let Some(token) = lease.token()
         {
+            // The index also has the names and prefixes that the freeze exempts (`except`).
             self.freeze_index.remove(token, covered, lease.except());
         }
         if let Some(link) = lease.link()
             && let Some(holder) = self.named.get_mut(&link.holder)
         {
+            // A named holder counts its leases by role, such as persistent or command-scoped.
             holder.remove(lease_id, &lease.name, lease.status(), link.role);
         }
 

@@ -370,8 +370,10 @@ async fn probe_all(peers: &Peers, round: u32, is_restore: bool) -> BTreeMap<Node
     replies
 }
 
-/// Fails if the peer already runs a cluster or has a different list of initial members. If the peer
-/// reports that a running cluster has contacted it, records that cluster.
+/// Fails if the peer already runs a cluster or has a different list of initial members.
+///
+/// If the peer reports that a running (foreign) cluster has contacted it, that cluster is only
+/// recorded. `is_blocked_by_foreign_cluster` then blocks the bootstrap, unless it is forced.
 fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
     // `joined` means that the log is in use. An identity without it belongs to a bootstrap that has
     // not completed, and is no obstacle.

@@ -136,11 +136,12 @@ async fn check_address_not_taken(
     }
     let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
 
-    // The probe also reaches a node that has replaced the listed one under another id. Unless this
-    // flag is set, it ignores such a node until that has a cluster identity.
+    // If a node with another id rejects the probe, `probe` retries with that id, unless the id is
+    // this node's or a listed one. Such a replacement counts only if it belongs to a cluster. The
+    // flag waives that condition for a restore, which starts with empty nodes.
     let is_restore = false;
-    // Only a reply proves that another node runs there. If the address is this node's own, the
-    // probe is rejected, because the id differs.
+    // Only a reply proves that another node runs there. The probe fails if the address is
+    // unreachable or this node's own.
     let Ok(reply) = replaced_members::probe(peers, configured_id, is_restore).await else {
         return Ok(());
     };

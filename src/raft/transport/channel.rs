@@ -126,7 +126,10 @@ impl PeerChannel {
             purpose,
             location: Mutex::new(PeerLocation { address, ..PeerLocation::default() }),
             last_rejection: Mutex::default(),
+            // The connection attempts since the peer last accepted this node's hello.
             attempts_since_welcome: AtomicU32::new(0),
+            // The peer's welcome, its response to the hello, announces whether it supports reverse
+            // connections, which this node dials to receive the peer's forwarded requests.
             accepts_reverse: AtomicBool::new(false),
             timed_out_at: Mutex::default(),
         };

@@ -143,6 +143,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let is_inside_frame = !self.buffer.is_empty();
         let deadline = if is_inside_frame { STALL_DEADLINE } else { self.silence_max };
         if is_inside_frame {
+            // `next` measures the transfer time of the frame from here, so that a large request is
+            // not mistaken for a delayed one.
             self.incomplete_since.get_or_insert_with(clock::timer_now);
         }
 

@@ -70,12 +70,15 @@ fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
     supported_level(hello.level).min(supported_level(welcome.level))
 }
 
-/// Runs the dialer's side. The incumbent is the process that responds at the peer's address. Only
-/// the control connection to a member records it (`sets_incumbent`).
+/// Runs the dialer's side. The inner error is the reason for a rejection.
 ///
 /// Each side sends a report on its process and its disk, and on what it remembers of the other's.
-/// That exposes a clone, which runs on a copied data directory. The inner error is the reason for a
-/// rejection.
+/// That exposes a clone, which runs on a copied data directory. An incarnation is one run of a
+/// node's process, and has a random process id and a start number.
+///
+/// The incumbent is the process that responds at the peer's address. While there is one, no other
+/// process may act as that member. Only the control channel records the incumbent
+/// (`sets_incumbent`), because that channel is kept connected to every member.
 pub(super) async fn dial(
     local: &LocalNode,
     hello: &Hello,

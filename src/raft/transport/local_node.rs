@@ -191,6 +191,8 @@ impl LocalNode {
         let peer = Welcome { cluster_id, node_id, instance_id, mark, level };
         // An instance id identifies a data directory, and 0 means that it is unknown.
         let expected_instance_id = member.map_or(0, |member| member.instance_id);
+        // `purpose` is the kind of connection. On a bootstrap connection, either node may have no
+        // cluster yet, and the peer's feature level is checked but not recorded.
         self.check_same_cluster(&peer, expected_instance_id, hello.purpose)?;
 
         // This must follow the cluster check. A node of another cluster would otherwise conclude

@@ -78,6 +78,8 @@ impl PeerReachability {
 
     /// Records activity. If the peer has just recovered, returns the duration of its outage.
     fn note_activity(&mut self, now: Instant) -> Option<Duration> {
+        // A peer that has ever responded is no longer starting, so from now on its failures are
+        // logged sooner. The reset below must preserve this flag.
         self.was_active = true;
 
         // A peer without a failure has nothing to recover from. A short failure was not logged as a

@@ -145,6 +145,8 @@ async fn serve(
     // On a reverse connection the roles are swapped: this node sends the requests. It can thus
     // forward to a leader that a firewall keeps it from dialing.
     if purpose == Purpose::Reverse {
+        // The guard keeps the peer's process registered as that member until the connection ends.
+        // The rest of `peer` is used only when a ping request arrives, and none does here.
         reverse::adopt(local, peer_id, stream, peer.map(|peer| peer.guard)).await;
         return Ok(());
     }
@@ -201,6 +203,8 @@ async fn verify_peer(
     if is_starting {
         return Err(reject_hello(writer, STARTING.to_owned()).await);
     }
+    // `mark` has the peer's process id, vote and last log entry. A node that is not a member yet
+    // sends none.
     match handshake::verify_legacy(local, hello.from, hello.mark).await {
         Ok(guard) => {
             send_hello_reply(writer, &Ok(welcome)).await?;

@@ -142,6 +142,9 @@ impl PeerSession {
 
     /// Reads and dispatches requests until the connection fails. Each request is valid only on a
     /// connection of its purpose.
+    ///
+    /// This node dials a `Reverse` connection so that the peer can forward client requests even if
+    /// a firewall blocks the peer's own connections. Raft messages never use such a connection.
     async fn read_requests(
         &self,
         reader: &mut FrameReader<impl AsyncRead + Unpin>,

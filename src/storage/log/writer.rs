@@ -226,7 +226,8 @@ impl LogWriter {
         self.metadata.apply(record.effect)?;
 
         // The highest index decides when the segment can be deleted. The location is published once
-        // the group is written.
+        // the group is written. By then a truncation may have reused the index, so the ticket, a
+        // unique number of this entry, keeps the location from being assigned to its replacement.
         if let RecordEffect::Entry(id) = record.effect {
             segment.index_max = segment.index_max.max(Some(id.index));
             let file = Arc::clone(&segment.file);

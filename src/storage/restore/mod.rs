@@ -68,15 +68,15 @@ pub struct PreparedRestore {
     pub closed_locks: u64,
 }
 
-/// Writes the source's state as a seed into an unused data directory.
+/// Writes the source's state as a seed into an unused data directory. The seed becomes the first
+/// snapshot of a new cluster at the node's next start.
 ///
 /// A failure leaves no partial state, but does leave the seed directory. That keeps the node from
 /// starting and bootstrapping a cluster without the locks.
 ///
+/// `token_bound` is the highest fencing token that the operator knows of (`--token-above`), if any.
 /// `wall_ms` is the current time in Unix milliseconds. `amend` may change the records of the
 /// restored state.
-///
-/// The seed becomes the first snapshot of a new cluster at the node's next start.
 pub fn prepare(
     dir: &Path,
     source: &Source<'_>,
@@ -99,7 +99,10 @@ pub fn prepare(
     let floor = token_floor::choose(source_token, &source.times(&state), token_bound, wall_ms)
         .map_err(input_error)?;
 
+    // A source can include the backups of further members. `closed_locks` counts the locks that
+    // were put into lock-delay because only those backups show them as held.
     let SourceState { mut machine, position, summary, closed_locks } = state;
+
     // Raise the tokens, and give the leases their full TTL again. New tokens start above `ceiling`,
     // the higher of the floor and `source_token`. The limit of 2^53 keeps them exact in JSON.
     let Some(ceiling) = machine.restored(Token(floor.token)) else {

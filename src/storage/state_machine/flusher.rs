@@ -364,6 +364,9 @@ impl Flusher {
                 "the state store is unavailable",
             ));
         };
+
+        // Equal log ids imply equal states. Before the first applied entry there is no log id to
+        // compare, so the snapshot is always written.
         let position = &store.position;
         if let Some(current) = self.shared.snapshots.current()
             && position.last_log_id.is_some()

@@ -229,8 +229,9 @@ impl StateStore {
                 chunk_started = Instant::now();
             }
 
-            // `blocks` is the number that the current block will get. `versions` counts all written
-            // rows, including those that a later version has replaced.
+            // The checksum also records which block has the latest version of each row, so that
+            // reads can skip the older versions. `blocks` is the number that the current block will
+            // get. `versions` counts all written rows, including the replaced ones.
             self.checksum.set(&key, &value, self.blocks);
             self.versions = self.versions.saturating_add(1);
             block::push(&mut block, &key, &value)?;

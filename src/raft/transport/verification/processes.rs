@@ -155,6 +155,8 @@ impl Processes {
     /// At most one process may act as each member, so that a copy of a node cannot vote as well.
     /// The *incumbent* is the process that answers at the member's address. An incarnation is one
     /// run of a process, and `known_incarnations` are those that the connecting process knows of.
+    /// If one of them supersedes an incumbent, which is still running, the connecting process
+    /// belongs to a cluster of copies. That check applies only while `peer` has no incumbent.
     fn try_register(
         &self,
         peer: NodeId,

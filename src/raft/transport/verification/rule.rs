@@ -145,8 +145,9 @@ fn describe_disk(vote: Option<Vote>, entry: Option<LogId>) -> String {
 /// `known_incarnations` are those that the process has recorded or is connected to. `incumbents`
 /// has the process that answers at each member's address, this node included.
 ///
-/// An incarnation is one run of a node's process. A clone is a process that was started from a copy
-/// of a member's data directory.
+/// An incarnation is one run of a node's process. Its random `process` id alone identifies it. Its
+/// start number, which may be unknown, only orders the runs for `supersedes`. A clone is a process
+/// that was started from a copy of a member's data directory.
 pub(super) fn may_act(
     peer: NodeId,
     incarnation: Incarnation,
