@@ -487,8 +487,6 @@ fn register_handlers(
     let _ = handlers.beacon.set(Box::new(move |beacon| replicator.receive_beacon(beacon)));
     let _ = handlers.raft.set(Arc::new(raft));
 
-    // A strong reference would work here too, because `call` keeps the service alive for as long as
-    // `handlers` exists.
     let weak_service = Arc::downgrade(service);
     let _ = handlers.join.set(Box::new(move |request| {
         let weak_service = Weak::clone(&weak_service);

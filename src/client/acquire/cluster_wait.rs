@@ -109,7 +109,6 @@ impl Client {
             return Ok((status, response_body));
         }
 
-        // This rare second call is not recursive. `Box::pin` only moves its future to the heap.
         let shortened_body = with_wait(&body, WAIT_MS_MAX)?;
         let hour = Duration::from_millis(WAIT_MS_MAX);
         Box::pin(self.acquire_with_reauth(path, shortened_body, hour, on_queued, id_source)).await

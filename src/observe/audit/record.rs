@@ -350,7 +350,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
                 Some(reason) => ("take-over", reason),
                 None => ("override", info.overrides?),
             };
-            // Only other commands can lack an owner, so this `?` never returns.
+            // Every acquire has an owner.
             let mut record = AuditRecord::new(action).by(info.owner?).on(info.locks());
 
             // If it does both, the reason for the override goes into the detail.

@@ -142,7 +142,7 @@ impl LeaderService {
                 }
                 WaitEnd::Woken(Wake::Ended(ended)) => {
                     waiter.settle();
-                    // Unlike `response`, `reject` also counts the rejection in the metrics.
+                    // `reject` also counts the rejection in the metrics.
                     return Ok(self.reject(lease_gone(ended)));
                 }
                 WaitEnd::OwnTimeout(ended) => {

@@ -119,8 +119,8 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     }
 
     let lock = request.lock()?;
-    // A new acquire also rejects a valid name that users could confuse with another, for example
-    // because of an invisible character. `lock` accepts it, so that existing locks stay usable.
+    // An acquire rejects a name that users could confuse with another, for example because of an
+    // invisible character. Other requests accept it, so that existing locks stay usable.
     name::check_new(lock.as_str())?;
     let parameters = request.query(QUERY_PARAMETERS)?;
 

@@ -515,7 +515,7 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     let mut names = context.names(&arguments[..1])?;
     names.extend(context.names(keys)?);
     // The template has the destination's owner and lease id, and no TTL. The intersection replaces
-    // its empty value later. Only an oversized value fails to encode, so this `?` never returns.
+    // its empty value later.
     Ok(Plan::Compute(names, Operation::Intersect(weights, aggregate, context.put_template()?)))
 }
 
