@@ -4,7 +4,7 @@
 //! clock, which tests can pause.
 
 use std::io;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -40,6 +40,7 @@ pub struct SingleNode {
     visit_count: AtomicU64,
     commit_delay: OnceLock<Duration>,
     member_ids: Mutex<Vec<NodeId>>,
+    are_peers_silent: AtomicBool,
     callbacks: OnceLock<Weak<dyn ReplicationCallbacks>>,
     leadership: watch::Sender<Leadership>,
 }
@@ -79,6 +80,7 @@ impl SingleNode {
             visit_count: AtomicU64::new(0),
             commit_delay: OnceLock::new(),
             member_ids: Mutex::new(vec![NODE_ID]),
+            are_peers_silent: AtomicBool::new(false),
             callbacks: OnceLock::new(),
             leadership: watch::Sender::new(leadership),
         })
@@ -102,6 +104,11 @@ impl SingleNode {
     /// Sets the members that the status lists. This node has id 1, and the others are unreachable.
     pub fn set_members(&self, ids: &[NodeId]) {
         *self.member_ids.lock().unwrap_or_else(PoisonError::into_inner) = ids.to_vec();
+    }
+
+    /// Makes requests to the other members hang instead of fail, as a link that drops packets does.
+    pub fn silence_peers(&self) {
+        self.are_peers_silent.store(true, Ordering::Relaxed);
     }
 
     /// Makes each later proposal take this long, as replication does. Call it at most once.
@@ -258,6 +265,9 @@ impl Replicator for SingleNode {
         _: Option<String>,
         _: RpcRequest,
     ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
+        if self.are_peers_silent.load(Ordering::Relaxed) {
+            return Box::pin(std::future::pending());
+        }
         Box::pin(async move { Err(ForwardError::NotSent("there is no other node".to_owned())) })
     }
 

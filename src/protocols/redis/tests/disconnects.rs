@@ -55,6 +55,22 @@ async fn disconnected_client_acquires_no_lock() {
     }
 }
 
+/// A new node polls the clocks before it serves a connection, and waits a second for silent peers.
+#[tokio::test(start_paused = true)]
+async fn disconnect_during_clock_poll_stops_write() {
+    let node = node();
+    node.solo.set_members(&[1, 2, 3]);
+    node.solo.silence_peers();
+
+    let mut client = node.connect();
+    client.send(b"set k stale\r\n").await;
+    sleep(Duration::from_millis(400)).await;
+    drop(client);
+
+    // This connection waits for its own poll, which ends after that of the first one.
+    node.connect().assert_replies("exists k\r\n", ":0\r\n").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn half_closed_client_acquires_lock() {
     let node = node();
