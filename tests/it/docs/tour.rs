@@ -42,6 +42,10 @@ fn pages_in_section(heading: &str) -> Vec<String> {
 fn examples_match_real_output_in_reading_order() {
     require(&[CURL, JQ, PYTHON]);
     let cluster = Cluster::with(STABLE_LEADER);
+    // A reader's fencing tokens differ from those of the pages, so no command may depend on them.
+    let earlier = cluster.acquire_briefly("earlier", r#"{"owner":"anna","ttl_ms":1000}"#);
+    assert_eq!(earlier.status, 200, "the first grant fails: {}", earlier.body);
+
     type_pages(&cluster, &["README.md".to_owned()], 4);
     for (section, commands_min) in [("Start here", 18), ("Guides", 12), ("Integrations", 0)] {
         type_pages(&cluster, &pages_in_section(section), commands_min);
