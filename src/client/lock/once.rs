@@ -102,7 +102,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::keep`], for the grant of a tick. After a failure, the lock is left to expire,
+    /// Like [`Client::keep`], for the grant of a job. After a failure, the lock is left to expire,
     /// because a release would record a successful run. For the same reason, call
     /// [`LockGuard::stop_renewing`] if the job does not start.
     pub async fn keep_for_job(
