@@ -38,7 +38,7 @@ pub struct SingleNode {
     level: AtomicU16,
     machine: Mutex<Machine>,
     visit_count: AtomicU64,
-    commit_delay: OnceLock<Duration>,
+    commit_delay: Mutex<Duration>,
     member_ids: Mutex<Vec<NodeId>>,
     are_peers_silent: AtomicBool,
     callbacks: OnceLock<Weak<dyn ReplicationCallbacks>>,
@@ -78,7 +78,7 @@ impl SingleNode {
             level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
             visit_count: AtomicU64::new(0),
-            commit_delay: OnceLock::new(),
+            commit_delay: Mutex::default(),
             member_ids: Mutex::new(vec![NODE_ID]),
             are_peers_silent: AtomicBool::new(false),
             callbacks: OnceLock::new(),
@@ -111,9 +111,9 @@ impl SingleNode {
         self.are_peers_silent.store(true, Ordering::Relaxed);
     }
 
-    /// Makes each later proposal take this long, as replication does. Call it at most once.
+    /// Makes each later proposal take this long, as replication does.
     pub fn delay_commits(&self, delay: Duration) {
-        let _ = self.commit_delay.set(delay);
+        *self.commit_delay.lock().unwrap_or_else(PoisonError::into_inner) = delay;
     }
 
     /// Simulates a change of leadership.
@@ -163,8 +163,9 @@ impl Replicator for SingleNode {
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         Box::pin(async move {
-            if let Some(delay) = self.commit_delay.get() {
-                tokio::time::sleep(*delay).await;
+            let delay = *self.commit_delay.lock().unwrap_or_else(PoisonError::into_inner);
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
             }
             // Fails if a test has taken the leadership away.
             self.read_barrier().await?;

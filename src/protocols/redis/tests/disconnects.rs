@@ -29,6 +29,19 @@ impl Node {
         sleep(ELECTION.saturating_sub(client_timeout)).await;
         self.elect().await;
     }
+
+    /// Sends a release of `k` behind a commit that takes a second, and disconnects. Later commits are
+    /// immediate, so the node handles that release only after the caller's next commands.
+    async fn abandon_stalled_release(&self) {
+        self.solo.delay_commits(Duration::from_secs(1));
+        let mut client = self.connect();
+        client.send(b"incr slow\r\ndelex k ifeq a\r\n").await;
+        sleep(Duration::from_millis(400)).await;
+        drop(client);
+        // With paused time, this lets the node notice the disconnect.
+        sleep(Duration::from_millis(1)).await;
+        self.solo.delay_commits(Duration::ZERO);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,12 +128,7 @@ async fn abandoned_release_spares_next_grant_with_same_value() {
     let mut retry = node.connect();
     retry.assert_replies("set k a nx\r\n", "+OK\r\n").await;
 
-    // The first copy waits at a node that has stalled, behind the commands of the retry.
-    node.solo.delay_commits(Duration::from_millis(300));
-    let mut abandoned = node.connect();
-    abandoned.send(b"incr slow\r\ndelex k ifeq a\r\n").await;
-    sleep(Duration::from_millis(100)).await;
-    drop(abandoned);
+    node.abandon_stalled_release().await;
     retry.assert_replies("delex k ifeq a\r\nset k a nx\r\n", ":1\r\n+OK\r\n").await;
 
     sleep(Duration::from_secs(2)).await;
@@ -134,11 +142,7 @@ async fn abandoned_release_spares_key_that_was_written_since() {
     let mut retry = node.connect();
     retry.assert_replies("set k a nx\r\n", "+OK\r\n").await;
 
-    node.solo.delay_commits(Duration::from_millis(300));
-    let mut abandoned = node.connect();
-    abandoned.send(b"incr slow\r\ndelex k ifeq a\r\n").await;
-    sleep(Duration::from_millis(100)).await;
-    drop(abandoned);
+    node.abandon_stalled_release().await;
     retry.assert_replies("pexpire k 60000\r\n", ":1\r\n").await;
 
     sleep(Duration::from_secs(2)).await;
