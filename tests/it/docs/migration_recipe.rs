@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use crate::cli::named_holders::{Shell, assert_contains};
 use crate::cli::run::is_held;
+use crate::support::cluster::eventually;
 use crate::support::markdown::shell_blocks;
 
 #[test]
@@ -30,9 +31,11 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
     for (psql, exit_code) in [("exit 3", 3), ("exit 137", 137)] {
         set_psql(psql);
         shell.run_expecting(exit_code, &in_pipeline(migrate));
-        let failed =
-            shell.cluster.retry_request("GET", "/v1/overview?state=failed&prefix=db/schema", "");
-        assert_eq!(failed.number("found"), 1, "the held lock shows its failure: {failed:?}");
+        // The overview is a stale read.
+        eventually("the held lock shows its failure", || {
+            let path = "/v1/overview?state=failed&prefix=db/schema";
+            (shell.cluster.retry_request("GET", path, "").number("found") == 1).then_some(())
+        });
 
         // Neither the pipeline's cleanup nor a rerun gets past the lock.
         set_psql("echo migrated");
