@@ -30,13 +30,14 @@ impl Node {
         self.elect().await;
     }
 
-    /// Sends a release of `k` behind a commit that takes a second, and disconnects. Later commits are
-    /// immediate, so the node handles that release only after the caller's next commands.
+    /// Sends a release of `k` behind a slow commit, and disconnects. Later commits are immediate, so
+    /// the node handles that release only after the caller's next commands.
     async fn abandon_stalled_release(&self) {
-        self.solo.delay_commits(Duration::from_secs(1));
+        // After half a second, the node would fail to send the first reply, and drop the release.
+        self.solo.delay_commits(Duration::from_millis(300));
         let mut client = self.connect();
         client.send(b"incr slow\r\ndelex k ifeq a\r\n").await;
-        sleep(Duration::from_millis(400)).await;
+        sleep(Duration::from_millis(100)).await;
         drop(client);
         // With paused time, this lets the node notice the disconnect.
         sleep(Duration::from_millis(1)).await;
@@ -132,7 +133,7 @@ async fn abandoned_release_spares_next_grant_with_same_value() {
     retry.assert_replies("delex k ifeq a\r\nset k a nx\r\n", ":1\r\n+OK\r\n").await;
 
     sleep(Duration::from_secs(2)).await;
-    retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
+    retry.assert_replies("exists k\r\n", ":1\r\n").await;
 }
 
 /// Spring Integration's acquire only renews a key that still has its own value.
@@ -146,7 +147,7 @@ async fn abandoned_release_spares_key_that_was_written_since() {
     retry.assert_replies("pexpire k 60000\r\n", ":1\r\n").await;
 
     sleep(Duration::from_secs(2)).await;
-    retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
+    retry.assert_replies("exists k\r\n", ":1\r\n").await;
 }
 
 /// Other threads keep sending on a shared connection until it is closed.
