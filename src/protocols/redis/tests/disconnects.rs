@@ -30,8 +30,8 @@ impl Node {
         self.elect().await;
     }
 
-    /// Sends a release of `k` behind a slow commit, and disconnects. Later commits are immediate, so
-    /// the node handles that release only after the caller's next commands.
+    /// Sends a release of `k` behind a slow commit, and disconnects. Later commits are immediate,
+    /// so the node handles that release only after the caller's next commands.
     async fn abandon_stalled_release(&self) {
         // After half a second, the node would fail to send the first reply, and drop the release.
         self.solo.delay_commits(Duration::from_millis(300));
