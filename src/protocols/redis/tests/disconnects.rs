@@ -134,6 +134,7 @@ async fn abandoned_release_spares_next_grant_with_same_value() {
 
     sleep(Duration::from_secs(2)).await;
     retry.assert_replies("exists k\r\n", ":1\r\n").await;
+    retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
 }
 
 /// Spring Integration's acquire only renews a key that still has its own value.
@@ -148,6 +149,7 @@ async fn abandoned_release_spares_key_that_was_written_since() {
 
     sleep(Duration::from_secs(2)).await;
     retry.assert_replies("exists k\r\n", ":1\r\n").await;
+    retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
 }
 
 /// Other threads keep sending on a shared connection until it is closed.
