@@ -15,13 +15,31 @@ const (
 	queueEventsMax = 4 * claimsMax
 )
 
-// acquisition is one call that acquires locks. It runs in a separate goroutine with a separate
+// acquireCall is a whole acquire, which may discard late grants and request the locks again. All its
+// steps share one deadline: the end of its wait, plus the client's timeout.
+type acquireCall struct {
+	*clusterCall
+	// until is the end of the wait on the lease clock.
+	until time.Duration
+}
+
+func (c *Client) newAcquireCall(spec *lockSpec) *acquireCall {
+	call := c.newCall(c.nodes.bindings.current())
+	now := sinceBoot()
+	return &acquireCall{call, now + minDuration(spec.wait, forever-now)}
+}
+
+// timeLeft returns the time until the deadline, but no more than one request can use.
+func (c *acquireCall) timeLeft() time.Duration {
+	return minDuration(c.until-sinceBoot(), requestWaitMax) + c.timeout
+}
+
+// acquisition obtains one grant for an acquireCall. It runs in a separate goroutine with a separate
 // context, because a cancelled call must still leave the queue or release a concurrent grant.
 type acquisition struct {
 	client *Client
 	spec   *lockSpec
-	// until is the end of the wait on the lease clock.
-	until time.Duration
+	call   *acquireCall
 	// callerCtx is the context that the caller passed. It is the parent of the lock's context.
 	callerCtx context.Context
 	ctx       context.Context
@@ -43,10 +61,10 @@ type acquisition struct {
 // A grant can be lost before the caller sees it, if responses are slow, OnWait blocks, or the host is
 // suspended. That counts as a failed attempt.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
-	until := spec.waitsUntil()
+	call := c.newAcquireCall(spec)
 	var lateGrant *LostError
 	for {
-		held, err := c.runAcquisition(ctx, spec, until)
+		held, err := c.runAcquisition(ctx, call, spec)
 		if err == nil {
 			err = held.deliver()
 		}
@@ -55,25 +73,25 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 		case err == nil:
 			return &Lock{held: held}, nil
 		case !errors.As(err, &loss):
-			return nil, c.acquireError(spec, err, lateGrant)
+			return nil, c.acquireError(call, spec, err, lateGrant)
 		case spec.tick != nil:
 			// A release would record a successful run, and a retry would find its own tick taken.
 			return nil, loss.beforeWork(spec, "to run this tick, use Do; if responses are slow, use a longer TTL")
 		case held != nil:
 			// The cluster may still have the leases, which would block the retry. A lease that joined
 			// the grant of a named holder ends alone, so the holder's other jobs keep the lock.
-			c.releaseLost(ctx, held.leases)
+			c.releaseLost(ctx, call, held.leases)
 		}
 		if loss.How == "released" {
 			// A release by lease id or holder name cancels the request, as it does during the wait.
 			return nil, loss.rejection
 		}
 		lateGrant = loss
-		if ctx.Err() == nil && sinceBoot()-until >= c.timeout {
+		// If the TTL or MaxHold is too short for any grant, an unlimited wait must not become a busy loop.
+		sleep(ctx, minDuration(backoffMin, call.timeLeft()))
+		if ctx.Err() == nil && call.timeLeft() <= 0 {
 			return nil, loss.beforeWork(spec, "use a longer TTL")
 		}
-		// If the TTL or MaxHold is too short for any grant, an unlimited wait must not become a busy loop.
-		sleep(ctx, backoffMin)
 	}
 }
 
@@ -81,34 +99,42 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 // of the last grant that the call discarded, or nil.
 //
 // A discarded grant can block the retry through its minimum hold time or lock-delay. The caller would
-// take ErrHeld to mean that another host does the job, so the late grant is reported instead.
-func (c *Client) acquireError(spec *lockSpec, err error, lateGrant *LostError) error {
+// take ErrHeld to mean that another host does the job, so the late grant is reported instead. It is
+// also the cause if the retry had too little time left.
+func (c *Client) acquireError(call *acquireCall, spec *lockSpec, err error, lateGrant *LostError) error {
 	var rejection *Refused
-	if lateGrant != nil && errors.As(err, &rejection) && (rejection.Type == typeHeld || rejection.Is(ErrWaitTimeout)) {
+	isBlocked := errors.As(err, &rejection) && (rejection.Type == typeHeld || rejection.Is(ErrWaitTimeout))
+	// The error for another cluster must name that cluster.
+	isTimedOut := (errors.Is(err, ErrUnreachable) || errors.Is(err, ErrUnknown)) && call.timeLeft() <= 0 &&
+		call.foreignReason == ""
+	if lateGrant != nil && (isBlocked || isTimedOut) {
 		return lateGrant.beforeWork(spec, "use a longer TTL")
 	}
 	return c.markSelfConflict(err)
 }
 
-// releaseLost releases a grant that was never used. If ctx is done first, the release continues in
-// the background.
-func (c *Client) releaseLost(ctx context.Context, leases []*lease) {
+// releaseLost releases a grant that was never used. If ctx is done or the call's deadline passes first,
+// the release continues in the background.
+func (c *Client) releaseLost(ctx context.Context, call *acquireCall, leases []*lease) {
 	released := make(chan error, 1)
 	go func() {
-		c.releaseQuietly(leases)
-		released <- nil
+		limit := time.AfterFunc(call.timeLeft(), func() { released <- nil })
+		c.releaseQuietly(call.binding, leases)
+		if limit.Stop() {
+			released <- nil
+		}
 	}()
 	_ = resultWithin(ctx, released)
 }
 
 // runAcquisition requests the locks until the wait ends. The leases that it returns may already be
 // lost. The error is a *LostError if they had ended before the cluster could report them.
-func (c *Client) runAcquisition(ctx context.Context, spec *lockSpec, until time.Duration) (*heldLeases, error) {
+func (c *Client) runAcquisition(ctx context.Context, call *acquireCall, spec *lockSpec) (*heldLeases, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, spec.cancelled(err)
 	}
 	a := &acquisition{
-		client: c, spec: spec, until: until, callerCtx: ctx,
+		client: c, spec: spec, call: call, callerCtx: ctx,
 		events: make(chan queueEvent, queueEventsMax), done: make(chan struct{}),
 	}
 	a.ctx, a.stop = context.WithCancel(context.Background())
@@ -163,12 +189,6 @@ func (s *lockSpec) report(event queueEvent) {
 	}
 }
 
-// waitsUntil returns the end, on the lease clock, of a wait that starts now.
-func (s *lockSpec) waitsUntil() time.Duration {
-	now := sinceBoot()
-	return now + minDuration(s.wait, forever-now)
-}
-
 func (s *lockSpec) cancelled(err error) error {
 	return fmt.Errorf("oarlock: acquire of lock %s was canceled: %w", maskJWTs(s.names()), err)
 }
@@ -193,13 +213,13 @@ func (a *acquisition) run() {
 		a.held, err = a.send(0)
 		return err
 	}
-	a.err = a.client.withinWaitBudget(a.ctx, a.spec, a.until, try, a.sendUntilFinal)
+	a.err = a.client.withinWaitBudget(a.ctx, a.call, a.spec, try, a.sendUntilFinal)
 }
 
 // sendUntilFinal sends requests until one of them has a final result.
 func (a *acquisition) sendUntilFinal() (err error) {
 	for {
-		left := maxDuration(a.until-sinceBoot(), 0)
+		left := maxDuration(a.call.until-sinceBoot(), 0)
 		if a.spec.wait > 0 {
 			left = maxDuration(left, time.Millisecond)
 		}
@@ -209,7 +229,7 @@ func (a *acquisition) sendUntilFinal() (err error) {
 			return err
 		}
 		switch {
-		case rejection.Type == typeWaitTimeout && left > legacyWaitMax && sinceBoot() < a.until:
+		case rejection.Type == typeWaitTimeout && left > legacyWaitMax && sinceBoot() < a.call.until:
 			// Below feature level 7, a longer wait ends after an hour.
 		case rejection.isEnded() && rejection.How == "released" && a.spec.tick == nil:
 			// The program cancelled the wait by releasing the lease id.
@@ -217,7 +237,7 @@ func (a *acquisition) sendUntilFinal() (err error) {
 		case rejection.isEnded() && (a.spec.wait == 0 || rejection.How == "expired" || rejection.How == "forced"):
 			// The request was granted, and its lease ended before a response arrived.
 			return rejection.loss(a.spec.claims[0].Name, a.spec.names())
-		case rejection.isEnded() && sinceBoot() < a.until:
+		case rejection.isEnded() && sinceBoot() < a.call.until:
 			a.client.warn("queue position for lock %s was lost; queueing again", a.spec.names())
 		default:
 			rejection.queueEntryLost = rejection.isEnded()
@@ -234,7 +254,7 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 	isLegacy := a.request.needsFallback(err)
 	if isLegacy {
 		var older *request
-		if older, err = a.client.legacyAcquire(a.ctx, *a.spec, wait, requestID); err == nil {
+		if older, err = a.client.legacyAcquire(a.ctx, a.call, *a.spec, wait, requestID); err == nil {
 			reply, err = a.exchange(older, wait)
 		}
 	}
@@ -248,8 +268,10 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 	if err != nil {
 		return nil, err
 	}
-	held := newHeldLeases(a.callerCtx, a.client, a.spec, leases)
-	held.confirm(a.ctx)
+	held := newHeldLeases(a.callerCtx, a.client, a.call.binding, a.spec, leases)
+	ctx, cancel := context.WithTimeout(a.ctx, a.call.timeLeft())
+	defer cancel()
+	held.confirm(ctx)
 	held.keepAlive()
 	return held, nil
 }
@@ -257,28 +279,22 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 func (a *acquisition) exchange(request *request, wait time.Duration) (*reply, error) {
 	a.request, a.leaseIDs = request, map[string]string{}
 	if a.spec.wait > 0 {
-		request.waitsUntil = a.until
+		request.waitsUntil = a.call.until
 	}
-	ctx, cancel := a.client.acquireContext(a.ctx, a.until)
+	ctx, cancel := context.WithTimeout(a.ctx, a.call.timeLeft())
 	defer cancel()
 	if wait > 0 {
-		return a.client.nodes.wait(ctx, request, a.recordEvent)
+		return a.call.wait(ctx, request, a.recordEvent)
 	}
-	return a.client.tryAcquire(ctx, a.spec, request, a.releaseLate)
-}
-
-// acquireContext limits an acquire request to the rest of its wait, plus the client's timeout.
-func (c *Client) acquireContext(ctx context.Context, until time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(ctx, minDuration(maxDuration(until-sinceBoot(), 0), requestWaitMax)+c.timeout)
+	return a.call.tryAcquire(ctx, a.spec, request, a.releaseLate)
 }
 
 // tryAcquire sends an acquire that does not wait, and makes a rejection final for all copies of the
 // request.
-func (c *Client) tryAcquire(
+func (c *acquireCall) tryAcquire(
 	ctx context.Context, spec *lockSpec, request *request, late func(*reply),
 ) (*reply, error) {
-	nodes := c.nodes
-	reply, err := nodes.send(ctx, request, nodes.hedgeDelay, late)
+	reply, err := c.send(ctx, request, c.nodes.hedgeDelay, late)
 	var rejection *Refused
 	isRejected := errors.As(err, &rejection) && rejection.isUnavailable()
 	if !isRejected || request.sends.Load() < 2 {
@@ -286,7 +302,7 @@ func (c *Client) tryAcquire(
 	}
 	// The cluster does not record an immediate rejection for deduplication. A slow node could
 	// forward its copy after the lock has become free, and acquire it without anyone knowing.
-	reply, err = nodes.send(ctx, request.withShortestWait(), nodes.hedgeDelay, late)
+	reply, err = c.send(ctx, request.withShortestWait(), c.nodes.hedgeDelay, late)
 	switch {
 	case err == nil:
 		return reply, nil
@@ -318,9 +334,9 @@ func (a *acquisition) abandon() {
 	case !errors.Is(a.err, ErrUnknown):
 		// Nothing was sent, or the cluster rejected the request.
 	case len(a.leaseIDs) == len(a.spec.claims) && !a.spec.acquireOptions.Any:
-		a.client.releaseQuietly(queuedLeases(a.leaseIDs))
+		a.client.releaseQuietly(a.call.binding, queuedLeases(a.leaseIDs))
 	default:
-		a.client.releaseQuietly(a.find())
+		a.client.releaseQuietly(a.call.binding, a.find())
 	}
 }
 
@@ -328,17 +344,18 @@ func (a *acquisition) abandon() {
 // It resends the request with the same id, for which the cluster returns the existing leases. That
 // also prevents a delayed copy from acquiring a lock later.
 func (a *acquisition) find() []*lease {
+	call := a.client.newCall(a.call.binding)
 	ctx, stop := context.WithTimeout(context.Background(), a.client.timeout)
 	defer stop()
 	const warning = "lock %s may stay held until its TTL expires, because the cleanup of an acquire failed: %v"
-	free, err := a.client.nodes.admit(ctx, classRelease)
+	free, err := call.admit(ctx, classRelease)
 	if err != nil {
 		a.client.warn(warning, a.spec.names(), err)
 		return nil
 	}
 	defer free()
 	leaseIDs := map[string]string{}
-	reply, err := a.client.nodes.wait(ctx, a.request.withShortestWait(), func(event queueEvent) {
+	reply, err := call.wait(ctx, a.request.withShortestWait(), func(event queueEvent) {
 		leaseIDs[event.Lock] = event.LeaseID
 		if len(leaseIDs) == len(a.spec.claims) {
 			stop()
@@ -378,35 +395,33 @@ func (a *acquisition) releaseLate(late *reply) {
 // to expire, because the cluster would record its release as a successful run.
 func (a *acquisition) releaseUnused(leases []*lease) {
 	if a.spec.tick == nil {
-		a.client.releaseQuietly(leases)
+		a.client.releaseQuietly(a.call.binding, leases)
 	}
 }
 
 // releaseQuietly releases held leases and cancels queued ones. It logs errors, because the caller
 // never sees the result.
-func (c *Client) releaseQuietly(leases []*lease) {
-	ctx, cancel := context.WithTimeout(context.Background(), c.timeout)
-	defer cancel()
-	err := c.releaseAll(ctx, leases)
+func (c *Client) releaseQuietly(binding *binding, leases []*lease) {
+	err := c.releaseAll(binding, leases, c.timeout)
 	// A rejection means that the lease had already ended.
 	if err != nil && !errors.As(err, new(*Refused)) {
 		c.warn("lock %s may stay held until its TTL expires, because its release failed: %v", namesOf(leases), err)
 	}
 }
 
-// releaseAll releases leases concurrently.
-func (c *Client) releaseAll(ctx context.Context, leases []*lease) error {
+// releaseAll releases leases concurrently, within limit.
+func (c *Client) releaseAll(binding *binding, leases []*lease, limit time.Duration) error {
 	// The release of a short lease has a short deadline, which must leave time for a retry.
-	hedgeDelay := c.nodes.hedgeDelay
-	if deadline, ok := ctx.Deadline(); ok {
-		hedgeDelay = minDuration(hedgeDelay, time.Until(deadline)/hedgesPerTimeout)
-	}
+	hedgeDelay := minDuration(c.nodes.hedgeDelay, limit/hedgesPerTimeout)
 	results := make(chan error, len(leases))
 	for _, one := range leases {
 		request := newRequest("DELETE", "/v1/leases/"+one.LeaseID, "released", nil)
 		request.class = classRelease
 		go func() {
-			_, err := c.nodes.send(ctx, request, hedgeDelay, nil)
+			call := c.newCall(binding)
+			ctx, cancel := context.WithTimeout(context.Background(), limit)
+			defer cancel()
+			_, err := call.send(ctx, request, hedgeDelay, nil)
 			results <- err
 		}()
 	}

@@ -89,8 +89,10 @@ func (a *reply) read(into any) error {
 // attemptError means that an attempt failed without a definite response. Another node may succeed.
 type attemptError struct {
 	why string
-	// foreign is true if the response came from a server that is not an oarlock node.
-	foreign bool
+	// isWrongEndpoint is true if the response is not from a node, and no node has ever responded.
+	isWrongEndpoint bool
+	// mismatch is set if the response came from a node of another cluster.
+	mismatch *clusterMismatch
 	// notApplied is true if the request was definitely not applied, even if it was sent.
 	notApplied bool
 	// certRejected is true if the node rejected the client certificate.
@@ -106,9 +108,14 @@ func (f *attemptError) Error() string { return f.why }
 // attempt is one attempt to send a request to one node, after a backoff.
 type attempt struct {
 	nodes    *nodes
+	binding  *binding
 	request  *request
 	endpoint string
-	backoff  time.Duration
+	// The backoff starts at createdAt.
+	createdAt time.Time
+	backoff   time.Duration
+	// isRecorded is true once the call has recorded the result. It belongs to the call's goroutine.
+	isRecorded bool
 	// bypassesPool sends the request on a new connection, and leaves the pooled ones to other calls.
 	bypassesPool bool
 	// discardsPool replaces the pooled connections to the endpoint with a new one.
@@ -124,7 +131,8 @@ type attempt struct {
 	// isEarlierAmbiguous is the same for earlier copies. The rejection of a later copy does not
 	// clear it.
 	isEarlierAmbiguous atomic.Bool
-	// hasResponse is true if the node sent a response, with any status.
+	// hasResponse is true if a response has arrived, with any status. That of another cluster counts
+	// as a refused connection, and not as a response.
 	hasResponse atomic.Bool
 	// isAvoided is true once the failure of this attempt has been recorded for its address.
 	isAvoided atomic.Bool
@@ -226,6 +234,9 @@ func (t *attempt) exchange(ctx context.Context) (*reply, error) {
 
 // roundTrip writes the request, and returns the response with its body unread.
 func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response, error) {
+	if reason := t.binding.endReason(); reason != nil {
+		return nil, &attemptError{why: unprefixed(reason), notApplied: true}
+	}
 	t.identity = t.nodes.credentials.get()
 	if err := t.nodes.settings.checkProxiedEndpoint(t.identity, t.endpoint); err != nil {
 		return nil, err
@@ -242,6 +253,9 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 	httpRequest.Header.Set("Accept", accept)
 	httpRequest.Header.Set("Content-Type", "application/json")
 	httpRequest.Header.Set("User-Agent", "oarlock-go")
+	if id := t.binding.clusterID(); id != "" {
+		httpRequest.Header.Set(clusterHeader, id)
+	}
 	if t.identity.token != "" {
 		httpRequest.Header.Set("Authorization", "Bearer "+t.identity.token)
 	}
@@ -254,12 +268,21 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 	if err != nil {
 		return nil, t.classify(err)
 	}
-	t.hasResponse.Store(true)
-	// Every request of this client goes to a path under /v1/, where nodes check the token.
-	if response.StatusCode >= 200 && response.StatusCode < 300 {
-		t.nodes.credentials.tokens.onAccepted(t.identity.numberedToken())
+	if mismatch := t.binding.check(response); mismatch != nil {
+		// This closes the connection. If it has already returned to the pool, nodes.avoid does.
+		response.Body.Close()
+		t.request.sends.Add(-1)
+		return nil, &attemptError{why: t.endpoint + ": " + mismatch.attemptReason(), mismatch: mismatch, notApplied: true}
 	}
+	t.hasResponse.Store(true)
 	return response, nil
+}
+
+// recordAcceptance records that a node has accepted the request. Every request of this client goes
+// to a path under /v1/, where nodes check the token.
+func (t *attempt) recordAcceptance() {
+	t.binding.hasReachedNode.Store(true)
+	t.nodes.credentials.tokens.onAccepted(t.identity.numberedToken())
 }
 
 // transmit sends a request on a suitable connection, and records when and where it was sent.
@@ -318,7 +341,11 @@ func (t *attempt) readResponse(response *http.Response) (*reply, error) {
 	if err != nil {
 		return nil, &attemptError{why: fmt.Sprintf("%s: %v", t.endpoint, err)}
 	}
-	return t.parse(response.StatusCode, body)
+	reply, err := t.parse(response.StatusCode, body)
+	if err == nil {
+		t.recordAcceptance()
+	}
+	return reply, err
 }
 
 // parse returns the reply of a successful response. The error is a *Refused for a rejection, or an
@@ -331,12 +358,13 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(body, &fields) == nil {
 		if _, ok := fields[t.request.expects]; ok && status >= 200 && status < 300 {
-			t.nodes.quorumHint.recordResponse(status, "")
+			t.binding.quorumHint.recordResponse(status, "")
 			return &reply{body, time.Duration(t.sentAt.Load())}, nil
 		}
 		if fields["type"] != nil && fields["outcome"] != nil && status >= 400 {
 			rejection := parseRejection(body)
-			t.nodes.quorumHint.recordResponse(status, rejection.Type)
+			t.binding.hasReachedNode.Store(true)
+			t.binding.quorumHint.recordResponse(status, rejection.Type)
 			if rejection.authError() == jwtKeyPending {
 				// The fetch can take longer than a short TTL, so the retry must not wait for it.
 				// That also applies if the client has got a newer JWT of the same key meanwhile.
@@ -360,18 +388,27 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 		return nil, t.proxyRejected()
 	}
 	start := strings.Join(strings.Fields(strings.ToValidUTF8(string(body[:min(len(body), 200)]), "")), " ")
-	// A proxy returns 429 or 5xx when it gets no response from the nodes. One of them may still
-	// have received the request.
-	isByProxy := status == http.StatusTooManyRequests || status >= 500
-	return nil, &attemptError{foreign: !isByProxy, notApplied: !isByProxy, why: fmt.Sprintf(
-		"%s: response is not from an oarlock node: %d %.80q", t.endpoint, status, start)}
+	why := fmt.Sprintf("response is not from an oarlock node: %d %.80q", status, start)
+	if status == http.StatusTooManyRequests || status >= 500 {
+		// A proxy returns these when it gets no response from the nodes. One of them may still have
+		// received the request.
+		return nil, &attemptError{why: t.endpoint + ": " + why}
+	}
+	return nil, t.notFromNode(why)
+}
+
+// notFromNode returns the error for a response that no node has sent. At the first contact, the
+// endpoint is probably wrong. Later, a gateway is probably restarting, and may have forwarded the
+// request.
+func (t *attempt) notFromNode(why string) error {
+	isFirstContact := !t.binding.hasReachedNode.Load()
+	return &attemptError{why: t.endpoint + ": " + why, isWrongEndpoint: isFirstContact, notApplied: isFirstContact}
 }
 
 // proxyRejected returns the error for a failed proxy login. It omits the response, which may quote
 // the credentials.
 func (t *attempt) proxyRejected() error {
-	return &attemptError{foreign: true, notApplied: true, why: t.endpoint +
-		": proxy authentication failed; set the user and password in Proxy or OARLOCK_PROXY"}
+	return t.notFromNode("proxy authentication failed; set the user and password in Proxy or OARLOCK_PROXY")
 }
 
 func min(a, b int) int {
@@ -422,12 +459,10 @@ func (t *attempt) classify(err error) error {
 		text = "TLS handshake failed; check that the node has TLS enabled"
 	case strings.Contains(text, "x509: "):
 		text += "; set CA or OARLOCK_CA to the CA that issued the node's certificate"
+	case strings.Contains(text, "malformed HTTP") && strings.Contains(text, `\x15\x03`):
+		return t.notFromNode("node requires TLS; set CA or OARLOCK_CA, or use an https:// endpoint")
 	case strings.Contains(text, "malformed HTTP"):
-		failure.foreign, failure.notApplied = true, true
-		text = "response is not HTTP; check the port"
-		if strings.Contains(err.Error(), `\x15\x03`) {
-			text = "node requires TLS; set CA or OARLOCK_CA, or use an https:// endpoint"
-		}
+		return t.notFromNode("response is not HTTP; check the port")
 	}
 	failure.why = fmt.Sprintf("%s: %s", t.endpoint, text)
 	return failure

@@ -47,11 +47,21 @@ type semaphore chan struct{}
 func (s semaphore) release() { <-s }
 
 // admit waits for a slot in the budget of a class, and returns the function that frees it.
-func (n *nodes) admit(ctx context.Context, class requestClass) (func(), error) {
-	slots := n.budgets[class]
+func (c *clusterCall) admit(ctx context.Context, class requestClass) (func(), error) {
+	slots := c.nodes.budgets[class]
 	select {
 	case slots <- struct{}{}:
 		return slots.release, nil
+	default:
+	}
+
+	// The time without an attempt is no evidence that the cluster was replaced.
+	c.streak = rejectionStreak{}
+	select {
+	case slots <- struct{}{}:
+		return slots.release, nil
+	case <-c.binding.ctx.Done():
+		return nil, c.binding.endReason()
 	case <-ctx.Done():
 		return nil, errorf(ErrUnreachable, "request was not sent before its deadline (%d of at most %d "+
 			"similar requests are in flight); check that the nodes respond, or raise Timeout", len(slots), cap(slots))

@@ -156,10 +156,10 @@ func TestNoAttemptStartsAfterTheCallHasEnded(t *testing.T) {
 	node := newNode(t, healthy)
 	ended, end := context.WithCancel(ctx)
 	end()
-	late := &attempt{
-		nodes: newClient(t, node.endpoint).nodes, request: newRequest("POST", "/v1/locks/a", "token", nil),
-		endpoint: node.endpoint, backoff: time.Second,
-	}
+	client := newClient(t, node.endpoint)
+	call := client.newCall(client.nodes.bindings.current())
+	late := call.newAttempt(newRequest("POST", "/v1/locks/a", "token", nil), node.endpoint)
+	late.backoff = time.Second
 	late.run(ended, ctx)
 	if late.err == nil || node.connected() > 0 {
 		t.Fatal("the node was asked")

@@ -16,10 +16,15 @@ import (
 
 // Client is a client for one cluster. It is safe for concurrent use, and all goroutines share its
 // connections.
+//
+// A client uses only the cluster that it reaches first, or the one in Options.Cluster, and follows
+// it through a restore. If all endpoints have belonged to one other cluster for a call's whole
+// timeout, that call fails. Without Options.Cluster, all other calls, locks and watchers then end as
+// well, and later calls use the new cluster.
 type Client struct {
 	nodes *nodes
-	// cluster identifies the cluster among the clients of this process.
-	cluster string
+	// endpointsKey identifies the cluster among the clients of this process.
+	endpointsKey string
 	// waits is the budget of wait connections, and polls limits the polls of local waiters.
 	waits   *waitBudget
 	polls   semaphore
@@ -47,7 +52,7 @@ func newWithVariables(options Options, variable func(string) string) (*Client, e
 	endpoints := append([]string(nil), settings.endpoints...)
 	sort.Strings(endpoints)
 	client := &Client{
-		cluster: strings.Join(endpoints, ","), waits: processWaits, polls: make(semaphore, pollsMax),
+		endpointsKey: strings.Join(endpoints, ","), waits: processWaits, polls: make(semaphore, pollsMax),
 		timeout: options.Timeout, log: options.ErrorLog, lines: make(chan struct{}, linesMax),
 	}
 	client.requester = requester{
@@ -147,10 +152,11 @@ func (c *Client) Do(
 }
 
 // call sends a request that needs no cleanup, within the client's timeout, and decodes the reply.
-func (c *Client) call(ctx context.Context, request *request, into any) error {
+func (c *Client) call(ctx context.Context, binding *binding, request *request, into any) error {
+	call := c.newCall(binding)
 	limited, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	reply, err := c.nodes.send(limited, request, c.nodes.hedgeDelay, nil)
+	reply, err := call.send(limited, request, c.nodes.hedgeDelay, nil)
 	if err != nil {
 		if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
 			return ctx.Err()
@@ -162,6 +168,10 @@ func (c *Client) call(ctx context.Context, request *request, into any) error {
 
 // Inspect returns the holders and waiters of a lock.
 func (c *Client) Inspect(ctx context.Context, name string) (*LockState, error) {
+	return c.inspect(ctx, c.nodes.bindings.current(), name)
+}
+
+func (c *Client) inspect(ctx context.Context, binding *binding, name string) (*LockState, error) {
 	claim := Claim{Name: name}
 	if err := claim.check(); err != nil {
 		return nil, err
@@ -170,7 +180,7 @@ func (c *Client) Inspect(ctx context.Context, name string) (*LockState, error) {
 	if problem := validate.Name(name); problem != nil {
 		return state, rejectionOf(problem)
 	}
-	return state, c.call(ctx, newRequest("GET", lockPath(name), "lock", nil), state)
+	return state, c.call(ctx, binding, newRequest("GET", lockPath(name), "lock", nil), state)
 }
 
 // List returns the locks whose names start with prefix.
@@ -179,13 +189,14 @@ func (c *Client) List(ctx context.Context, prefix string) ([]LockState, error) {
 		return nil, rejectionOf(problem)
 	}
 	var all []LockState
+	binding := c.nodes.bindings.current()
 	query := url.Values{"prefix": {prefix}, "limit": {"1000"}}
 	for {
 		var page struct {
 			Locks  []LockState
 			Cursor *string
 		}
-		if err := c.call(ctx, newRequest("GET", "/v1/locks?"+query.Encode(), "locks", nil), &page); err != nil {
+		if err := c.call(ctx, binding, newRequest("GET", "/v1/locks?"+query.Encode(), "locks", nil), &page); err != nil {
 			return nil, err
 		}
 		all = append(all, page.Locks...)
@@ -238,7 +249,7 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 	// Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
 	request.atMostOnce = force.All
 	var taken struct{ Released []struct{ Token uint64 } }
-	if err := c.call(ctx, request, &taken); err != nil {
+	if err := c.call(ctx, c.nodes.bindings.current(), request, &taken); err != nil {
 		return nil, err
 	}
 	tokens := make([]uint64, len(taken.Released))
@@ -250,9 +261,16 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 
 // Status returns the cluster status as one node reports it, preferring a node that is ready.
 func (c *Client) Status(ctx context.Context) (*ClusterState, error) {
+	call := c.newCall(c.nodes.bindings.current())
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	replies, err := c.nodes.each(ctx, newRequest("GET", "/v1/cluster", "members", nil))
+	request := newRequest("GET", "/v1/cluster", "members", nil)
+	replies, err := call.each(ctx, request)
+	if errors.Is(err, ErrUnreachable) && call.foreignReason != "" {
+		// Another address of a name may lead to the client's cluster, or the cluster was replaced.
+		replies = make([]*reply, 1)
+		replies[0], err = call.send(ctx, request, c.nodes.hedgeDelay, nil)
+	}
 	if err != nil {
 		return nil, err
 	}

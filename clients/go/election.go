@@ -17,7 +17,11 @@ func (c *Client) Campaign(ctx context.Context, name string, options ...LockOptio
 
 // Leader returns the current leader of an election, or nil if there is none.
 func (c *Client) Leader(ctx context.Context, name string) (*Holder, error) {
-	state, err := c.Inspect(ctx, name)
+	return c.leader(ctx, c.nodes.bindings.current(), name)
+}
+
+func (c *Client) leader(ctx context.Context, binding *binding, name string) (*Holder, error) {
+	state, err := c.inspect(ctx, binding, name)
 	if err != nil || len(state.Holders) == 0 {
 		return nil, err
 	}
@@ -52,13 +56,14 @@ func (c *Client) Observe(ctx context.Context, name string) (*Observer, error) {
 
 // Next returns the current leader on the first call, and then waits for each change. The result is
 // nil if there is no leader. A short-lived leader may be skipped, but never the latest one. After an
-// ErrUnreachable, Next may be called again.
+// ErrUnreachable, Next may be called again. If the client changes its cluster, the observer ends as a
+// Watcher does.
 func (o *Observer) Next() (*Holder, error) {
 	for {
 		if !o.isCurrent {
-			leader, err := o.watcher.client.Leader(o.watcher.ctx, o.watcher.prefix)
+			leader, err := o.watcher.client.leader(o.watcher.ctx, o.watcher.binding, o.watcher.prefix)
 			if err != nil {
-				return nil, err
+				return nil, o.watcher.explain(err)
 			}
 			term, previous := leaderTerm{}, o.term
 			if leader != nil {
@@ -69,11 +74,11 @@ func (o *Observer) Next() (*Holder, error) {
 				return leader, nil
 			}
 		}
-		// The lock is also read after a reconnect. A cluster that was recreated meanwhile may resume
-		// the watch without a gap, although it has another leader.
+		// The lock is also read after a reconnect. A cluster that sends no ID, such as `oarlock dev`,
+		// may have been recreated meanwhile, and resume the watch without a gap despite another leader.
 		event, err := o.watcher.next()
 		if err != nil {
-			return nil, err
+			return nil, o.watcher.explain(err)
 		}
 		o.isCurrent = event.Type == EventQueued || event.Type == EventLeftQueue
 	}

@@ -34,6 +34,8 @@ var (
 	// ErrSettings means that an option or environment variable is invalid, or would expose the
 	// access token.
 	ErrSettings = errors.New("oarlock: invalid setting")
+	// ErrClosed means that the client was closed. The request was not applied.
+	ErrClosed = errors.New("oarlock: client was closed")
 )
 
 const errorPrefix = "oarlock: "
@@ -79,6 +81,7 @@ const (
 	typeRevisionGone  = "revision-gone"
 	typeBadRequest    = "bad-request"
 	typeNotUpgraded   = "not-upgraded"
+	typeWrongCluster  = "wrong-cluster"
 	// typeUnauthenticated means that the access token is unknown, expired or revoked.
 	typeUnauthenticated = "unauthenticated"
 	typeJWTUndecided    = "jwt-undecided"

@@ -43,13 +43,17 @@ func (t *attempt) openStream(ctx context.Context, first time.Duration) (*eventSt
 	response.Body = &idleReader{response.Body, watchdog, t.nodes.streamIdle}
 	lines := bufio.NewScanner(response.Body)
 	lines.Buffer(nil, responseBytesMax)
-	return &eventStream{attempt: t, response: response, lines: lines, ctx: ctx, cancel: cancel}, nil
+	stream := &eventStream{attempt: t, response: response, lines: lines, ctx: ctx, cancel: cancel}
+	if stream.hasEvents() {
+		t.recordAcceptance()
+	}
+	return stream, nil
 }
 
 // hasEvents is false if the node sent an ordinary response instead, such as a rejection.
 func (s *eventStream) hasEvents() bool {
 	kind, _, _ := mime.ParseMediaType(s.response.Header.Get("Content-Type"))
-	return kind == eventStreamType
+	return kind == eventStreamType && s.response.StatusCode == http.StatusOK
 }
 
 func (s *eventStream) close() {

@@ -74,10 +74,10 @@ func (h *NamedHolder) Acquire(
 	if err != nil {
 		return nil, err
 	}
-	until := spec.waitsUntil()
+	call := h.client.newAcquireCall(spec)
 	var lateGrant *LostError
 	for {
-		reply, err := h.send(ctx, spec, until)
+		reply, err := h.send(ctx, call, spec)
 		var rejection *Refused
 		switch {
 		case err == nil:
@@ -95,13 +95,13 @@ func (h *NamedHolder) Acquire(
 		case rejection == nil && ctx.Err() != nil:
 			return nil, spec.cancelled(ctx.Err())
 		default:
-			return nil, h.client.acquireError(spec, err, lateGrant)
-		}
-		if sinceBoot()-until >= h.client.timeout {
-			return nil, lateGrant.beforeWork(spec, "use a longer TTL")
+			return nil, h.client.acquireError(call, spec, err, lateGrant)
 		}
 		// The next request restarts the holder's TTL, or acquires the lock again if it has expired.
-		sleep(ctx, backoffMin)
+		sleep(ctx, minDuration(backoffMin, call.timeLeft()))
+		if call.timeLeft() <= 0 {
+			return nil, lateGrant.beforeWork(spec, "use a longer TTL")
+		}
 	}
 }
 
@@ -110,33 +110,33 @@ func with(options []LockOption, more ...LockOption) []LockOption {
 	return append(append([]LockOption(nil), options...), more...)
 }
 
-func (h *NamedHolder) send(ctx context.Context, spec *lockSpec, until time.Duration) (*reply, error) {
+func (h *NamedHolder) send(ctx context.Context, call *acquireCall, spec *lockSpec) (*reply, error) {
 	var granted *reply
 	try := func() (err error) {
-		ctx, cancel := h.client.acquireContext(ctx, until)
+		ctx, cancel := context.WithTimeout(ctx, call.timeLeft())
 		defer cancel()
 		request := spec.request(0, newUUID())
 		if spec.wait > 0 {
-			request.waitsUntil = until
+			request.waitsUntil = call.until
 		}
-		granted, err = h.client.tryAcquire(ctx, spec, request, nil)
+		granted, err = call.tryAcquire(ctx, spec, request, nil)
 		return err
 	}
 	wait := func() (err error) {
-		granted, err = h.wait(ctx, spec, until)
+		granted, err = h.wait(ctx, call, spec)
 		return err
 	}
 	var err error
 	if spec.wait == 0 {
 		err = try()
 	} else {
-		err = h.client.withinWaitBudget(ctx, spec, until, try, wait)
+		err = h.client.withinWaitBudget(ctx, call, spec, try, wait)
 	}
 	return granted, err
 }
 
-// wait waits in the cluster's queue until a time on the lease clock.
-func (h *NamedHolder) wait(ctx context.Context, spec *lockSpec, until time.Duration) (*reply, error) {
+// wait waits in the cluster's queue until the call's wait ends.
+func (h *NamedHolder) wait(ctx context.Context, call *acquireCall, spec *lockSpec) (*reply, error) {
 	waitMax, interval := legacyWaitMax, resendAfter
 	if jwt.MatchString(h.client.nodes.credentials.get().token) {
 		// JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
@@ -144,22 +144,22 @@ func (h *NamedHolder) wait(ctx context.Context, spec *lockSpec, until time.Durat
 	}
 	replacesWait := false
 	for {
-		left := maxDuration(until-sinceBoot(), time.Millisecond)
+		left := maxDuration(call.until-sinceBoot(), time.Millisecond)
 		limit := interval
 		if left <= waitMax {
-			limit = left + h.client.timeout
+			limit = call.timeLeft()
 		}
 		limited, cancel := context.WithTimeout(ctx, limit)
 		request := spec.request(minDuration(left, waitMax), newUUID())
-		request.waitsUntil, request.replacesWait = until, replacesWait
-		reply, err := h.client.nodes.wait(limited, request, spec.report)
+		request.waitsUntil, request.replacesWait = call.until, replacesWait
+		reply, err := call.wait(limited, request, spec.report)
 		isDue := left > waitMax && limited.Err() != nil
 		cancel()
 		var rejection *Refused
 		// An expired lease is a late grant, which Acquire must record before it retries.
 		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released" &&
 			!rejection.isExpired()
-		if err == nil || ctx.Err() != nil || sinceBoot() >= until || !(isDue || isLost) {
+		if err == nil || ctx.Err() != nil || sinceBoot() >= call.until || !(isDue || isLost) {
 			return reply, err
 		}
 		replacesWait = isDue
@@ -244,7 +244,7 @@ func (h *NamedHolder) call(ctx context.Context, verb, expects string, body map[s
 	}
 	request := newRequest("POST", path, expects, body)
 	request.class = class
-	return h.client.call(ctx, request, into)
+	return h.client.call(ctx, h.client.nodes.bindings.current(), request, into)
 }
 
 func checkHolderTTL(ttl time.Duration) error {

@@ -25,7 +25,7 @@ const (
 	idTokenRefreshMin = 500 * time.Millisecond
 )
 
-// idTokenRefresher provides the latest ID token. A Client has no Close method, so the goroutine
+// idTokenRefresher provides the latest ID token. A Client need not be closed, so the goroutine also
 // stops when this value is garbage-collected, and must not refer to it.
 type idTokenRefresher struct {
 	*idTokenState

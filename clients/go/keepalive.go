@@ -81,8 +81,9 @@ func namesOf(leases []*lease) string {
 // program that resumes from a long pause therefore sees the loss immediately, even before any timer
 // fires.
 type heldLeases struct {
-	client *Client
-	names  string
+	client  *Client
+	binding *binding
+	names   string
 	// queueKey identifies the local waiters for the same locks.
 	queueKey string
 	// ttl is the maximum lifetime of a lease without a renewal.
@@ -96,6 +97,8 @@ type heldLeases struct {
 	err error
 	// lastRejection is the detail of the last rejected renewal, if a retry may still succeed.
 	lastRejection string
+	// foreignReason is set if another cluster has responded since the last successful renewal.
+	foreignReason string
 	// isCapped is true if the leases expire because of MaxHold, so that renewals cannot extend
 	// them.
 	isCapped bool
@@ -104,15 +107,18 @@ type heldLeases struct {
 	// ctx is done when the leases end or the caller's context is done.
 	ctx    context.Context
 	cancel func(error)
-	// alive is done only when the leases end. It controls the background goroutines.
+	// alive is done only when the leases or the binding end. It controls the background goroutines.
 	alive context.Context
 	stop  context.CancelFunc
 }
 
 // newHeldLeases wraps a new grant. Its context is a child of callerCtx.
-func newHeldLeases(callerCtx context.Context, client *Client, spec *lockSpec, leases []*lease) *heldLeases {
+func newHeldLeases(
+	callerCtx context.Context, client *Client, binding *binding, spec *lockSpec, leases []*lease,
+) *heldLeases {
 	held := &heldLeases{
-		client: client, names: namesOf(leases), queueKey: client.queueKey(spec), ttl: spec.ttl, leases: leases,
+		client: client, binding: binding, names: namesOf(leases), queueKey: client.queueKey(spec),
+		ttl: spec.ttl, leases: leases,
 	}
 	if maxHold := time.Duration(spec.acquireOptions.MaxHoldMs) * time.Millisecond; maxHold > 0 {
 		held.ttl = minDuration(spec.ttl, maxHold)
@@ -123,11 +129,12 @@ func newHeldLeases(callerCtx context.Context, client *Client, spec *lockSpec, le
 		held.notice = held.ttl / 3
 	}
 	held.ctx, held.cancel = withCause(callerCtx)
-	held.alive, held.stop = context.WithCancel(context.Background())
+	held.alive, held.stop = context.WithCancel(binding.ctx)
 	return held
 }
 
-// confirm renews immediately if part of the TTL has already elapsed, as it has after a wait.
+// confirm renews immediately if part of the TTL has already elapsed, as it has after a wait. If ctx
+// is done first, the leases keep the deadline that they have.
 func (h *heldLeases) confirm(ctx context.Context) {
 	ttlMs := h.ttl.Milliseconds()
 	whole := heldUntil(0, &ttlMs)
@@ -187,25 +194,45 @@ func (h *heldLeases) until() time.Duration {
 	return until
 }
 
-// state returns nil while the leases are held. It reports the loss if the deadline has passed.
+// state returns nil while the leases are held. It reports the loss if the binding has ended or the
+// deadline has passed.
 func (h *heldLeases) state() error {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
-	if h.err == nil && h.until() <= sinceBoot() {
-		reason := "no renewal was acknowledged in time"
-		switch hint := h.client.nodes.quorumHint.text(); {
-		case h.isCapped:
-			reason = "its maximum hold time (MaxHold) has passed"
-		case h.lastRejection != "":
-			reason += " (" + h.lastRejection + ")"
-		case h.client.nodes.isOutOfDescriptors.Load():
-			reason += " (this process is out of file descriptors)"
-		case hint != "":
-			reason += " (" + hint + ")"
-		}
-		h.end(newLostError(h.leases[0].Lock, h.names, reason))
+	if h.err != nil {
+		return h.err
+	}
+	if reason := h.binding.endReason(); reason != nil {
+		h.end(newLostError(h.leases[0].Lock, h.names, unprefixed(reason)))
+	} else if h.until() <= sinceBoot() {
+		h.end(newLostError(h.leases[0].Lock, h.names, h.expiryReason()))
 	}
 	return h.err
+}
+
+// expiryReason describes why the deadline has passed. The caller must hold the mutex.
+func (h *heldLeases) expiryReason() string {
+	reason := "no renewal was acknowledged in time"
+	switch hint := h.binding.quorumHint.text(); {
+	case h.isCapped:
+		return "its maximum hold time (MaxHold) has passed"
+	case h.lastRejection != "":
+		reason += " (" + h.lastRejection + ")"
+	case h.client.nodes.isOutOfDescriptors.Load():
+		reason += " (this process is out of file descriptors)"
+	case hint != "":
+		reason += " (" + hint + ")"
+	}
+	if h.foreignReason != "" {
+		reason += " (" + h.foreignReason + ")"
+	}
+	return reason
+}
+
+func (h *heldLeases) recordForeign(reason string) {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	h.foreignReason = reason
 }
 
 // end moves to a final state, unless one was already reached. The caller must hold the mutex.
@@ -243,7 +270,7 @@ func (h *heldLeases) drop() error {
 
 func (h *heldLeases) watch() {
 	sleepUntil(h.alive, h.deadline)
-	// This cancels the context if no renewal succeeded in time.
+	// This cancels the context if no renewal succeeded in time, or the binding has ended.
 	_ = h.state()
 }
 
@@ -325,12 +352,15 @@ func (h *heldLeases) renewOne(ctx context.Context, one *lease, isFirst bool) err
 	for {
 		request := newRequest("POST", "/v1/leases/"+one.LeaseID+"/renew", "remaining_ms", nil)
 		request.class, request.isLeaseRenewal = classRenewal, true
-		reply, err := h.client.nodes.send(ctx, request, hedgeDelay, nil)
+		call := h.client.newCall(h.binding)
+		call.onForeign = h.recordForeign
+		reply, err := call.send(ctx, request, hedgeDelay, nil)
 		if err == nil {
 			return h.extend(one, reply, isFirst)
 		}
 		var rejection *Refused
-		if errors.As(err, &rejection) && rejection.isEnded() || rejection == nil && ctx.Err() != nil {
+		isTooLate := ctx.Err() != nil || h.binding.endReason() != nil
+		if errors.As(err, &rejection) && rejection.isEnded() || rejection == nil && isTooLate {
 			return err
 		}
 		// Other errors may clear before the deadline, for example a rate limit, an access token that
@@ -360,7 +390,7 @@ func (h *heldLeases) extend(one *lease, reply *reply, isFirst bool) error {
 	}
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
-	one.wanted, h.lastRejection = nil, ""
+	one.wanted, h.lastRejection, h.foreignReason = nil, "", ""
 	if renewed.WantedBy != nil {
 		one.wanted = &Wanted{renewed.Waiting, *renewed.WantedBy, renewed.WaitingBuild}
 	}

@@ -35,10 +35,10 @@ func TestAcquireEndsIfEveryGrantIsLostBeforeUse(t *testing.T) {
 			if elapsed := time.Since(started); elapsed < wait+timeout {
 				t.Fatalf("the acquire ended after only %v", elapsed)
 			}
-			grants, releases := node.requests("POST", "locks"), node.requests("DELETE", "leases")
-			if len(releases) < len(grants) {
-				t.Fatalf("%d of %d lost leases were released", len(releases), len(grants))
-			}
+			// The last release may outlast the call.
+			eventually(t, "all lost leases are released", func() bool {
+				return len(node.requests("DELETE", "leases")) >= len(node.requests("POST", "locks"))
+			})
 		})
 	}
 }
@@ -211,6 +211,56 @@ func TestReleaseDuringTheInitialRenewalEndsTheAcquire(t *testing.T) {
 		}
 		if len(node.requests("DELETE", grantedID)) == 0 {
 			t.Fatal(wait, "the leases of the grant were not released")
+		}
+	}
+}
+
+func TestGrantThatIsStillHeldIsReturnedAtTheDeadline(t *testing.T) {
+	withEscalation(t, []float64{0.3, 3, 15}, func(t testing.TB, timeout time.Duration) {
+		// Half of the TTL is left, so the client renews the grant first. That renewal hangs.
+		node := losesFirstGrant(t, sends(200, "application/json", grant(1_800_000)), nil)
+		client := newClient(t, node.endpoint)
+		defer client.Close()
+		client.timeout = timeout
+		limited, cancel := context.WithTimeout(ctx, 3*timeout)
+		defer cancel()
+
+		lock, err := client.Lock(limited, "a", TTL(time.Hour))
+
+		if err != nil || lock.Err() != nil || lock.Token() != 7 {
+			t.Fatal(err, lock.Err(), lock.Token())
+		}
+	})
+}
+
+func TestRetryOfALateGrantGetsOnlyTheTimeThatIsLeft(t *testing.T) {
+	for _, acquire := range namedAndUnnamedAcquires {
+		for _, wait := range []time.Duration{0, time.Nanosecond} {
+			withEscalation(t, []float64{1, 4, 15}, func(t testing.TB, timeout time.Duration) {
+				// The first grant is slow and late. Its release and all further acquires hang.
+				var acquires atomic.Int32
+				node := newNode(t, func(request *received) responder {
+					if strings.HasSuffix(request.path, "/renew") {
+						return sends(200, "application/json", grant(0))
+					}
+					if acquires.Add(1) > 1 {
+						return nil
+					}
+					time.Sleep(timeout * 6 / 10)
+					return sends(200, "application/json", grant(0))
+				})
+				client := newClient(t, node.endpoint)
+				defer client.Close()
+				client.timeout, client.nodes.hedgeDelay = timeout, timeout
+				started := time.Now()
+
+				err := acquire(client, Wait(wait))
+
+				wants(t, err, ErrLost, "no work has started")
+				if elapsed := time.Since(started); elapsed > timeout*3/2 {
+					t.Fatalf("the acquire took %v", elapsed)
+				}
+			})
 		}
 	}
 }

@@ -59,10 +59,10 @@ func (r *Refused) isBelow(neededLevel float64) bool {
 // legacyAcquire builds the older form of an acquire. It keeps the request id, because a new node
 // may have applied a hedged copy of the current form.
 func (c *Client) legacyAcquire(
-	ctx context.Context, spec lockSpec, wait time.Duration, requestID string,
+	ctx context.Context, call *acquireCall, spec lockSpec, wait time.Duration, requestID string,
 ) (*request, error) {
 	if spec.inheritsName() {
-		canJoin, err := c.canJoin(ctx, &spec)
+		canJoin, err := c.canJoin(ctx, call, &spec)
 		if err != nil {
 			return nil, err
 		}
@@ -80,10 +80,15 @@ func (c *Client) legacyAcquire(
 
 // canJoin reports whether the named holder holds or waits for one of the locks. An inherited name
 // may be sent only in that case. Otherwise all goroutines would share every lock under that name.
-func (c *Client) canJoin(ctx context.Context, spec *lockSpec) (bool, error) {
+func (c *Client) canJoin(ctx context.Context, call *acquireCall, spec *lockSpec) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, minDuration(c.timeout, call.timeLeft()))
+	defer cancel()
 	var state HolderState
 	path := "/v1/holders?as=" + url.QueryEscape(spec.holder)
-	err := c.call(ctx, newRequest("GET", path, "leases", nil), &state)
+	reply, err := call.send(ctx, newRequest("GET", path, "leases", nil), c.nodes.hedgeDelay, nil)
+	if err == nil {
+		err = reply.read(&state)
+	}
 	if err != nil && !errors.Is(err, ErrNotHeld) {
 		return false, err
 	}
@@ -112,8 +117,9 @@ func (c *Client) callWithID(
 	body["request_id"] = newUUID()
 	current := newRequest("POST", path, expects, body)
 	current.class, current.hasFallback = class, true
-	if err := c.call(ctx, current, into); !current.needsFallback(err) {
+	binding := c.nodes.bindings.current()
+	if err := c.call(ctx, binding, current, into); !current.needsFallback(err) {
 		return err
 	}
-	return c.call(ctx, older, into)
+	return c.call(ctx, binding, older, into)
 }

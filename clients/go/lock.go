@@ -136,11 +136,9 @@ func (l *Lock) release(ctx context.Context) error {
 	if lost != nil {
 		limit = lostReleaseMax
 	}
-	sending, cancel := context.WithTimeout(context.Background(), limit)
 	result := make(chan error, 1)
 	go func() {
-		defer cancel()
-		result <- client.releaseAll(sending, held.leases)
+		result <- client.releaseAll(held.binding, held.leases, limit)
 		client.waits.pollNow(held.queueKey)
 	}()
 	err := resultWithin(ctx, result)

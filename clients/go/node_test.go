@@ -11,6 +11,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -82,6 +83,8 @@ type node struct {
 	*httptest.Server
 	endpoint string
 	stopped  chan struct{}
+	// open is the number of open connections.
+	open atomic.Int32
 
 	mutex       sync.Mutex
 	handler     func(*received) responder
@@ -104,7 +107,11 @@ func newNodeAt(t testing.TB, address string, handler func(*received) responder) 
 	node.Listener = listens(t, address)
 	node.Config.ErrorLog = log.New(io.Discard, "", 0)
 	node.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+		if state == http.StateClosed || state == http.StateHijacked {
+			node.open.Add(-1)
+		}
 		if state == http.StateNew {
+			node.open.Add(1)
 			node.mutex.Lock()
 			defer node.mutex.Unlock()
 			node.connections++

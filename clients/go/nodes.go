@@ -61,7 +61,10 @@ type nodes struct {
 	credentials *credentials
 	resolver    *resolver
 	// routes has the connections of each endpoint.
-	routes map[string]*route
+	routes    map[string]*route
+	poolGuard *poolGuard
+	bindings  *bindings
+	warn      func(string, ...any)
 	// transport, if set, replaces the network. It is the in-memory fake of package oarlocktest.
 	transport http.RoundTripper
 	// budgets limits the concurrent calls of each class.
@@ -72,7 +75,6 @@ type nodes struct {
 	// isOutOfDescriptors is true if an attempt could not open a socket, and no node has responded
 	// since. It explains a loss.
 	isOutOfDescriptors atomic.Bool
-	quorumHint         quorumHint
 
 	mutex sync.Mutex
 	// first is the index of the node to try first. It advances when that node fails.
@@ -97,6 +99,9 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 		},
 		resolver:    resolver,
 		routes:      routes,
+		poolGuard:   newPoolGuard(routes),
+		bindings:    newBindings(settings.cluster),
+		warn:        warn,
 		hedgeDelay:  hedgeDelayFirst,
 		streamIdle:  streamIdleMax,
 		lastAttempt: lastAttemptMin,
@@ -127,19 +132,19 @@ func (n *nodes) inOrder() []string {
 // send sends a request with retries until ctx is done. It returns the reply, a *Refused, or the
 // reason why there was no response. If it fails while attempts are still in flight, the replies of
 // those that succeed are passed to late.
-func (n *nodes) send(
+func (c *clusterCall) send(
 	ctx context.Context, request *request, hedgeDelay time.Duration, late func(*reply),
 ) (*reply, error) {
-	free, err := n.admit(ctx, request.class)
+	free, err := c.admit(ctx, request.class)
 	if err != nil {
 		return nil, err
 	}
 	defer free()
-	retryState := newRetryState(ctx, n, request)
 	// An attempt in flight may outlast the call, but no attempt starts after the call has ended.
-	call, end := context.WithCancel(ctx)
+	ctx, end := c.binding.limit(ctx)
 	defer end()
-	attempts, stop := context.WithCancel(context.Background())
+	retryState := newRetryState(ctx, c, request)
+	attempts, stop := context.WithCancel(c.binding.ctx)
 	results, pending := make(chan *attempt), 0
 	found, err := func() (*reply, error) {
 		for ctx.Err() == nil {
@@ -150,7 +155,7 @@ func (n *nodes) send(
 			}
 			pending++
 			go func() {
-				newest.run(call, newest.ctx)
+				newest.run(ctx, newest.ctx)
 				newest.cancel()
 				select {
 				case results <- newest:
@@ -171,8 +176,13 @@ func (n *nodes) send(
 	go func() {
 		defer stop()
 		for ; pending > 0; pending-- {
-			if done := <-results; done.reply != nil {
-				late(done.reply)
+			select {
+			case done := <-results:
+				if done.reply != nil {
+					late(done.reply)
+				}
+			case <-attempts.Done():
+				return
 			}
 		}
 	}()
@@ -207,7 +217,7 @@ func (s *retryState) follow(
 				timer.Reset(extension)
 				continue
 			}
-			s.nodes.quorumHint.recordSilence(newest)
+			s.call.binding.quorumHint.recordSilence(newest)
 			s.nodes.avoid(newest)
 			if !s.request.isLeaseRenewal {
 				*hedgeDelay = longer(*hedgeDelay)
@@ -215,7 +225,7 @@ func (s *retryState) follow(
 			return nil, nil
 		case <-ctx.Done():
 			if ctx.Err() == context.DeadlineExceeded {
-				s.nodes.quorumHint.recordSilence(newest)
+				s.call.binding.quorumHint.recordSilence(newest)
 			}
 			return nil, nil
 		}
@@ -224,6 +234,7 @@ func (s *retryState) follow(
 
 // retryState tracks the attempts of one call, and whether any of them may have been applied.
 type retryState struct {
+	call      *clusterCall
 	nodes     *nodes
 	request   *request
 	endpoints []string
@@ -231,7 +242,8 @@ type retryState struct {
 	// last is the most recent failure.
 	last         *attemptError
 	certRejected string
-	foreign      int
+	// wrongEndpoints counts the consecutive failures that indicate a wrong endpoint.
+	wrongEndpoints int
 	// sendsUntil, if set, is the time after which no attempt starts. The deadline would interrupt a
 	// later one, and turn a definite failure into an unknown outcome.
 	sendsUntil time.Time
@@ -245,9 +257,10 @@ type retryState struct {
 	roundStartsAt time.Time
 }
 
-func newRetryState(ctx context.Context, nodes *nodes, request *request) *retryState {
+func newRetryState(ctx context.Context, call *clusterCall, request *request) *retryState {
+	nodes := call.nodes
 	s := &retryState{
-		nodes: nodes, request: request, endpoints: nodes.inOrder(), last: &attemptError{why: "timed out"},
+		call: call, nodes: nodes, request: request, endpoints: nodes.inOrder(), last: &attemptError{why: "timed out"},
 		rateJitter: rateJitterMin,
 	}
 	if ends, ok := ctx.Deadline(); ok {
@@ -267,7 +280,8 @@ func (s *retryState) isTooLate(backoff time.Duration) bool {
 // next creates the next attempt. Each new round through the nodes starts with a backoff.
 func (s *retryState) next() *attempt {
 	round, index := len(s.attempts)/len(s.endpoints), len(s.attempts)%len(s.endpoints)
-	next := &attempt{nodes: s.nodes, request: s.request, endpoint: s.endpoints[index], bypassesPool: round > 0}
+	next := s.call.newAttempt(s.request, s.endpoints[index])
+	next.bypassesPool = round > 0
 	if round > 0 && index == 0 {
 		backoff := backoffMax
 		if round < 5 {
@@ -280,6 +294,10 @@ func (s *retryState) next() *attempt {
 	}
 	s.attempts = append(s.attempts, next)
 	return next
+}
+
+func (c *clusterCall) newAttempt(request *request, endpoint string) *attempt {
+	return &attempt{nodes: c.nodes, binding: c.binding, request: request, endpoint: endpoint, createdAt: time.Now()}
 }
 
 // paceRenewal adapts the next attempt of a lease renewal to the steady pace of one hedging delay.
@@ -307,6 +325,7 @@ func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
 
 // evaluate returns the final result of the call after a finished attempt, or nil and nil to retry.
 func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error) {
+	s.call.record(ctx, done)
 	if done.err == nil {
 		return done.reply, nil
 	}
@@ -330,8 +349,11 @@ func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error
 		return nil, done.err
 	}
 	s.last = failure
-	if s.foreign++; !failure.foreign {
-		s.foreign = 0
+	if s.call.changeClusterIfReplaced(s.attempts); s.call.endReason() != nil {
+		return nil, s.failure()
+	}
+	if s.wrongEndpoints++; !failure.isWrongEndpoint {
+		s.wrongEndpoints = 0
 	}
 	if failure.certRejected {
 		s.certRejected = failure.why
@@ -339,7 +361,7 @@ func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error
 	if s.request.atMostOnce && s.isAmbiguous() {
 		return nil, s.failure()
 	}
-	if s.foreign >= len(s.endpoints) && !s.isAmbiguous() {
+	if s.wrongEndpoints >= len(s.endpoints) && !s.isAmbiguous() {
 		return nil, errorf(ErrUnreachable, "%s; check the endpoints", s.last.why)
 	}
 	if s.certRejected != "" && len(s.attempts) >= len(s.endpoints) && !s.isAccepted() {
@@ -373,15 +395,30 @@ func (s *retryState) isAmbiguous() bool {
 
 // failure returns the error for a call that got no definite response.
 func (s *retryState) failure() error {
+	s.call.changeClusterIfReplaced(s.attempts)
+	if reason := s.call.endReason(); reason != nil {
+		if s.isAmbiguous() {
+			return unknownOutcome(unprefixed(reason))
+		}
+		return reason
+	}
+
 	last := *s.last
-	if hint := s.nodes.quorumHint.text(); hint != "" && !last.isOutOfDescriptors {
+	if hint := s.call.binding.quorumHint.text(); hint != "" && !last.isOutOfDescriptors {
 		last.why = hint + "; " + last.why
 	}
+	if last.mismatch == nil && s.call.foreignReason != "" {
+		last.why += "; " + s.call.foreignReason
+	}
 	if s.isAmbiguous() {
-		return errorf(ErrUnknown, "response was lost, so the request may have been applied (%s); "+
-			"check the lock's state before you retry", last.why)
+		return unknownOutcome(last.why)
 	}
 	return s.nodes.unreachable(&last)
+}
+
+func unknownOutcome(why string) error {
+	return errorf(ErrUnknown, "response was lost, so the request may have been applied (%s); "+
+		"check the lock's state before you retry", why)
 }
 
 func (n *nodes) unreachable(last *attemptError) error {
@@ -403,12 +440,15 @@ func (n *nodes) unreachable(last *attemptError) error {
 
 // each sends a request to all nodes concurrently, and returns the replies that arrive. Each node has
 // hedgeDelayFirst to respond, after the lookup of its name.
-func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
-	free, err := n.admit(ctx, request.class)
+func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, error) {
+	n := c.nodes
+	free, err := c.admit(ctx, request.class)
 	if err != nil {
 		return nil, err
 	}
 	defer free()
+	ctx, end := c.binding.limit(ctx)
+	defer end()
 	request.needsNewConnection = true
 	results := make(chan *attempt, len(n.settings.endpoints))
 	lookups, stopLookups := context.WithCancel(ctx)
@@ -420,9 +460,9 @@ func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
 			}
 			ctx, cancel := context.WithTimeout(ctx, hedgeDelayFirst)
 			defer cancel()
-			retryState := newRetryState(ctx, n, request)
+			retryState := newRetryState(ctx, c, request)
 			for {
-				one := &attempt{nodes: n, request: request, endpoint: endpoint}
+				one := c.newAttempt(request, endpoint)
 				one.run(ctx, ctx)
 				if !retryState.outwaitRateLimit(ctx, one) {
 					results <- one
@@ -434,7 +474,9 @@ func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
 	var replies []*reply
 	var failure *attemptError
 	for range n.settings.endpoints {
-		switch done := <-results; {
+		done := <-results
+		c.record(ctx, done)
+		switch {
 		case done.err == nil:
 			replies = append(replies, done.reply)
 			// A hung lookup must not delay the reply of another node.
@@ -443,8 +485,11 @@ func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
 			return nil, done.err
 		}
 	}
-	if len(replies) == 0 {
-		return nil, n.unreachable(failure)
+	if len(replies) > 0 {
+		return replies, nil
 	}
-	return replies, nil
+	if reason := c.endReason(); reason != nil {
+		return nil, reason
+	}
+	return nil, n.unreachable(failure)
 }

@@ -54,7 +54,7 @@ func (c *Client) markSelfConflict(err error) error {
 	}
 	for held, one := range processLocks.holdersOf(rejection.Lock) {
 		// The lock may have changed hands since a stale rejection listed its holders.
-		isOwn := rejection.isStale && held.client.cluster == c.cluster
+		isOwn := rejection.isStale && held.client.endpointsKey == c.endpointsKey
 		for _, holder := range rejection.Holders {
 			isOwn = isOwn || holder.Token == one.Token && holder.Owner == one.Owner
 		}

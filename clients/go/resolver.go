@@ -2,6 +2,7 @@ package oarlock
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -14,7 +15,8 @@ import (
 // A DNS lookup takes 5 s if the first name server is down, which is longer than an attempt to
 // connect, and it fails if all name servers are down. The addresses of the nodes have rarely changed
 // then. A lookup therefore outlives the attempt that started it, and its addresses are kept until
-// another lookup succeeds. Each new connection starts a lookup, so a node that has moved is found.
+// a name server reports others, or that the name does not exist. Each new connection starts a lookup,
+// so a node that has moved is found.
 const (
 	// lookupWait is the age up to which a lookup is waited for, if there is another address to try.
 	lookupWait = 100 * time.Millisecond
@@ -37,10 +39,11 @@ type resolver struct {
 type hostEntry struct {
 	name string
 	isIP bool
-	// addresses is the result of the last successful lookup.
+	// addresses is the result of the last successful lookup, or nil if the name no longer exists.
 	addresses []string
-	// err is the error of the last lookup that finished.
-	err error
+	// err is the error of the last lookup that finished, which was at finishedAt.
+	err        error
+	finishedAt time.Time
 	// done is closed when the latest lookup, which began at startedAt, has finished.
 	done      chan struct{}
 	startedAt time.Time
@@ -124,9 +127,60 @@ func (r *resolver) lookUp(entry *hostEntry) {
 	if err == nil && len(addresses) > 0 {
 		entry.addresses = addresses
 		r.setAnyAddress()
+	} else if isNoSuchName(err) {
+		entry.addresses = nil
 	}
-	entry.err, entry.isRunning = err, false
+	entry.err, entry.finishedAt, entry.isRunning = err, time.Now(), false
 	close(entry.done)
+}
+
+// isNoSuchName reports whether a name server has responded that a name has no address.
+func isNoSuchName(err error) bool {
+	var failure *net.DNSError
+	if !errors.As(err, &failure) {
+		return false
+	}
+	// With the system's resolver, older versions of Go report only the message of EAI_NODATA.
+	return failure.IsNotFound || strings.HasPrefix(failure.Err, "No address associated with")
+}
+
+// coversEndpoint reports whether reached, a list of ip:port, has all current addresses of an endpoint.
+// Those of a host name are current if its last lookup has succeeded after since. The addresses of one
+// IP version suffice, because a node at "localhost" may listen on only one.
+func (r *resolver) coversEndpoint(reached []string, endpoint string, since time.Time) bool {
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	entry := r.entry(r.hostOf(endpoint))
+	if entry.isIP {
+		return len(reached) > 0
+	}
+	if entry.err != nil || entry.finishedAt.Before(since) {
+		return false
+	}
+
+	isReached := map[netip.Addr]bool{}
+	for _, address := range reached {
+		if parsed, err := netip.ParseAddrPort(address); err == nil {
+			isReached[parsed.Addr().Unmap()] = true
+		}
+	}
+	// The keys are the lengths of an address in bits.
+	total, covered := map[int]int{}, map[int]int{}
+	for _, address := range entry.addresses {
+		// An invalid address is never reached.
+		ip, _ := netip.ParseAddr(address)
+		ip = ip.Unmap()
+		total[ip.BitLen()]++
+		if isReached[ip] {
+			covered[ip.BitLen()]++
+		}
+	}
+	for bits, count := range covered {
+		if count == total[bits] {
+			return true
+		}
+	}
+	return false
 }
 
 // hasAddress reports whether an endpoint can be dialed without waiting for a lookup.

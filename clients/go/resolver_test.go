@@ -219,3 +219,23 @@ func TestOnlyTheProxyIsLookedUp(t *testing.T) {
 		t.Fatal(err, names.count("a.test"), names.count("b.test"))
 	}
 }
+
+func TestOnlyNoSuchNameClearsTheKeptAddresses(t *testing.T) {
+	for failure, isKept := range map[*net.DNSError]bool{
+		{Err: "no such host", IsNotFound: true}:        false,
+		{Err: "No address associated with hostname"}:   false,
+		{Err: "server misbehaving", IsTemporary: true}: true,
+		{Err: "i/o timeout", IsTimeout: true}:          true,
+	} {
+		client := newClient(t, "a.test:1")
+		resolver, names := client.nodes.resolver, serveNames(client, resolves)
+		<-resolver.refresh("a.test").done
+
+		names.set(func(context.Context, string) ([]string, error) { return nil, failure })
+		<-resolver.refresh("a.test").done
+
+		if resolver.hasAddress("a.test:1") != isKept {
+			t.Errorf("%v: kept: %v", failure, !isKept)
+		}
+	}
+}

@@ -47,6 +47,10 @@ type Options struct {
 	// Audience replaces Token in GitHub Actions: the client fetches the job's ID token for this
 	// audience, and refreshes it in the background. It defaults to OARLOCK_AUDIENCE.
 	Audience string
+	// Cluster is the ID of the cluster, as `oarlock status` prints it. The client then uses only this
+	// cluster and those restored from it. Unless Endpoints is set, it defaults to OARLOCK_CLUSTER.
+	// Without an ID, the client uses the cluster that it reaches first.
+	Cluster string
 }
 
 const (
@@ -62,6 +66,8 @@ var accessToken = regexp.MustCompile(`oarkey1-[0-9A-Za-z-]*|` + jwtPattern)
 // credentials and the proxy.
 type settings struct {
 	endpoints []string
+	// cluster is the cluster ID that the user has specified, if any.
+	cluster string
 	// identity has the credentials as they were when the client was created.
 	*identity
 	// read loads the current credentials from the files.
@@ -121,6 +127,9 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 		}
 	}
 	var err error
+	if found.cluster, err = readClusterID(options, variable); err != nil {
+		return nil, err
+	}
 	if found.proxy, err = parseProxy(chosen(options.Proxy, "OARLOCK_PROXY")); err != nil {
 		return nil, err
 	}
@@ -157,6 +166,20 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 	}
 	found.insecure = options.Insecure || insecure
 	return found, nil
+}
+
+// readClusterID returns the cluster ID that the user has specified, or "".
+func readClusterID(options Options, variable func(string) string) (string, error) {
+	source, text := "Cluster", clean(options.Cluster)
+	// The variable describes the endpoints of the environment, and not those of the program.
+	if text == "" && len(options.Endpoints) == 0 {
+		source, text = "OARLOCK_CLUSTER", clean(variable("OARLOCK_CLUSTER"))
+	}
+	id := parseClusterID(text)
+	if id == "" && text != "" {
+		return "", errorf(ErrSettings, "%s must be a cluster ID of 32 hexadecimal digits; `oarlock status` prints it", source)
+	}
+	return id, nil
 }
 
 // parseBool parses a boolean environment variable in the same way as the CLI.

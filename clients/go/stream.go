@@ -19,8 +19,10 @@ type queueEvent struct {
 
 // wait sends a waiting acquire as an event stream, and returns the final reply. It fails over when
 // a node fails or goes idle. The retry has the same request id, and so keeps the queue position.
-func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEvent)) (*reply, error) {
-	retryState, hedgeDelay := newRetryState(ctx, n, request), n.hedgeDelay
+func (c *clusterCall) wait(ctx context.Context, request *request, onPlace func(queueEvent)) (*reply, error) {
+	ctx, end := c.binding.limit(ctx)
+	defer end()
+	retryState, hedgeDelay := newRetryState(ctx, c, request), c.nodes.hedgeDelay
 	// If the credentials expire during the wait, keep retrying for as long as the cluster retains
 	// the queue entry: they may be rotated in time.
 	isQueued, retainedUntil := false, time.Duration(0)
@@ -39,7 +41,7 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEv
 			return attempt.listen(ctx, retryState, &plain, hedgeDelay, onEvent)
 		}))
 		// A new ID token would only prove the same credential.
-		mayRotate := n.credentials.idToken == nil
+		mayRotate := c.nodes.credentials.idToken == nil
 		if mayRotate && isAuthError(attempt.err) && (isQueued || isInconclusive(attempt.err)) {
 			// The request is queued, even if no event has reported that yet.
 			isQueued = true
@@ -47,6 +49,7 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEv
 				retainedUntil = sinceBoot() + grace
 			}
 			if sinceBoot() < retainedUntil {
+				c.record(ctx, attempt)
 				continue
 			}
 		}

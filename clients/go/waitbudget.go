@@ -200,17 +200,17 @@ func (b *waitBudget) pollNext() int {
 func (c *Client) queueKey(spec *lockSpec) string {
 	names := spec.lockNames()
 	sort.Strings(names)
-	return c.cluster + "\n" + strings.Join(names, "\n")
+	return c.endpointsKey + "\n" + strings.Join(names, "\n")
 }
 
-// withinWaitBudget performs an acquire that may wait until a time on the lease clock. It calls wait
-// once the acquire has a slot. Until then it calls try, which requests the locks without waiting.
+// withinWaitBudget performs an acquire that may wait. It calls wait once the acquire has a slot. Until
+// then it calls try, which requests the locks without waiting.
 func (c *Client) withinWaitBudget(
-	ctx context.Context, spec *lockSpec, until time.Duration, try, wait func() error,
+	ctx context.Context, call *acquireCall, spec *lockSpec, try, wait func() error,
 ) error {
 	key := c.queueKey(spec)
 	waiter := c.waits.enter(key)
-	isAdmitted, err := c.waitLocally(ctx, spec, until, waiter, try)
+	isAdmitted, err := c.waitLocally(ctx, call, spec, waiter, try)
 	if isAdmitted {
 		defer c.waits.leave(waiter)
 		return wait()
@@ -225,14 +225,14 @@ func (c *Client) withinWaitBudget(
 
 // waitLocally returns true when the waiter has a slot, or false with the result of the acquire.
 func (c *Client) waitLocally(
-	ctx context.Context, spec *lockSpec, until time.Duration, waiter *localWaiter, try func() error,
+	ctx context.Context, call *acquireCall, spec *lockSpec, waiter *localWaiter, try func() error,
 ) (bool, error) {
 	select {
 	case <-waiter.admitted:
 		return true, nil
 	default:
 	}
-	timeout := time.NewTimer(until - sinceBoot())
+	timeout := time.NewTimer(call.until - sinceBoot())
 	defer timeout.Stop()
 	err := try()
 	// pollSlots is nil, which disables its case, unless a poll is due.
@@ -252,6 +252,8 @@ func (c *Client) waitLocally(
 			c.polls.release()
 		case <-timeout.C:
 			return false, localTimeout(spec, *rejection)
+		case <-call.binding.ctx.Done():
+			return false, call.binding.endReason()
 		case <-ctx.Done():
 			return false, ctx.Err()
 		}

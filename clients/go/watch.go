@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -76,10 +77,12 @@ func FromRevision(revision uint64) WatchOption { return func(w *Watcher) { w.fro
 // another one without losing or repeating an event. Where that is impossible, it returns an
 // EventGap. Only one goroutine may call Next.
 type Watcher struct {
-	client *Client
-	ctx    context.Context
-	cancel context.CancelFunc
-	prefix string
+	client  *Client
+	binding *binding
+	// callerCtx is done when the caller has ended the watch. ctx is also done when the binding ends.
+	callerCtx, ctx context.Context
+	cancel         context.CancelFunc
+	prefix         string
 	// isExact is true if prefix is the name of one lock.
 	isExact bool
 	// from is the revision at which the next stream starts, or nil for the current one.
@@ -88,6 +91,8 @@ type Watcher struct {
 	stream *eventStream
 	// hasGap is true until Next has reported that events were missed.
 	hasGap bool
+	// hasReportedEnd is true once the caller has received the reason why the binding has ended.
+	hasReportedEnd bool
 }
 
 // Watch watches one lock, and the freezes that cover it, until ctx is done or the watcher is
@@ -117,23 +122,24 @@ func (c *Client) watch(ctx context.Context, w *Watcher, options []WatchOption) (
 		return nil, errorf(ErrSettings, "cannot watch `%s`: this process already has %d watchers, the most that "+
 			"its file descriptor limit allows; close unused ones, or use one WatchPrefix", w.prefix, limit)
 	}
-	watching, cancel := context.WithCancel(ctx)
-	var isCounted atomic.Bool
-	isCounted.Store(true)
-	w.client, w.ctx = c, watching
+	w.client, w.binding = c, c.nodes.bindings.current()
+	callerCtx, cancel := context.WithCancel(ctx)
+	watching, stop := w.binding.limit(callerCtx)
+	w.callerCtx, w.ctx = callerCtx, watching
+	var once sync.Once
+	uncount := func() { once.Do(func() { processWatches.Add(-1) }) }
 	w.cancel = func() {
 		cancel()
-		if isCounted.Swap(false) {
-			processWatches.Add(-1)
-		}
+		stop()
+		uncount()
 	}
 	go func() {
 		<-watching.Done()
-		w.Close()
+		uncount()
 	}()
 	if err := w.open(); err != nil {
-		w.Close()
-		return nil, err
+		defer w.Close()
+		return nil, w.explain(err)
 	}
 	return w, nil
 }
@@ -144,13 +150,33 @@ func (w *Watcher) Close() { w.cancel() }
 // Next waits for the next event. It returns the error of the context once that is done or the
 // watcher is closed. It returns an ErrUnreachable if the stream broke and no node responded within
 // the client's timeout; calling it again then resumes the watch.
+//
+// If the client changes its cluster, the watch ends. Next then returns one ErrUnreachable, and
+// afterwards an error that matches context.Canceled.
 func (w *Watcher) Next() (Event, error) {
 	for {
 		event, err := w.next()
-		if err != nil || event.Type != eventReconnected {
-			return event, err
+		if err != nil {
+			return Event{}, w.explain(err)
+		}
+		if event.Type != eventReconnected {
+			return event, nil
 		}
 	}
+}
+
+// explain replaces err if the watch has ended with its binding.
+func (w *Watcher) explain(err error) error {
+	reason := w.binding.endReason()
+	if reason == nil || w.callerCtx.Err() != nil {
+		return err
+	}
+	if w.hasReportedEnd && errors.Is(reason, ErrUnreachable) {
+		// Programs call Next again after each ErrUnreachable, which would be a busy loop.
+		return errorf(context.Canceled, "watch of `%s` has ended, because %v; start a new one", w.prefix, reason)
+	}
+	w.hasReportedEnd = true
+	return reason
 }
 
 // next is like Next, and also returns an eventReconnected.
@@ -226,7 +252,7 @@ func (w *Watcher) open() error {
 	request := newRequest(http.MethodGet, "/v1/watch?"+query.Encode(), "revision", nil)
 	// A pooled connection may lead to the node that has ended the previous stream.
 	request.needsNewConnection = true
-	stream, err := w.client.nodes.subscribe(w.ctx, request, w.client.timeout)
+	stream, err := w.client.newCall(w.binding).subscribe(w.ctx, request)
 	var rejection *Refused
 	switch {
 	case w.ctx.Err() != nil:
@@ -239,13 +265,13 @@ func (w *Watcher) open() error {
 	return err
 }
 
-// subscribe opens an event stream at the first node that accepts it within timeout. The stream
-// lasts until ctx is done.
-func (n *nodes) subscribe(ctx context.Context, request *request, timeout time.Duration) (*eventStream, error) {
-	opening, cancel := context.WithTimeout(ctx, timeout)
+// subscribe opens an event stream at the first node that accepts it within the client's timeout.
+// The stream lasts until ctx is done, which must happen when the binding ends.
+func (c *clusterCall) subscribe(ctx context.Context, request *request) (*eventStream, error) {
+	opening, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	deadline, _ := opening.Deadline()
-	retryState, openTimeout := newRetryState(opening, n, request), n.hedgeDelay
+	retryState, openTimeout := newRetryState(opening, c, request), c.nodes.hedgeDelay
 	for {
 		attempt := retryState.next()
 		if !sleep(opening, attempt.backoff) {

@@ -1,0 +1,41 @@
+package oarlock
+
+import "runtime"
+
+// Close closes the client's connections and stops its background work. Calls in progress, watchers
+// and later calls fail with ErrClosed, or with ErrUnknown if their request may have been applied.
+//
+// Release all locks first. Close does not release a lock, because its work may still be running.
+// The lock is lost instead, and stays held in the cluster until its TTL expires.
+//
+// Close always returns nil, and calling it twice is harmless. Without Close, the connections are
+// closed when the client is garbage-collected, or after they have been idle for a minute.
+func (c *Client) Close() error {
+	c.nodes.bindings.close()
+	c.nodes.poolGuard.closePools()
+	if idToken := c.nodes.credentials.idToken; idToken != nil {
+		idToken.stop()
+	}
+	return nil
+}
+
+// poolGuard closes the idle connections of a client that was dropped without Close. Their goroutines
+// keep the routes alive, but not the guard.
+//
+// The finalizer cannot be on the Client, which is part of a reference cycle. For the same reason, a
+// route must not refer to its client.
+type poolGuard struct{ routes map[string]*route }
+
+func newPoolGuard(routes map[string]*route) *poolGuard {
+	guard := &poolGuard{routes}
+	runtime.SetFinalizer(guard, (*poolGuard).closePools)
+	return guard
+}
+
+func (g *poolGuard) closePools() {
+	for _, route := range g.routes {
+		route.mutex.Lock()
+		route.closeIdle()
+		route.mutex.Unlock()
+	}
+}
