@@ -9,6 +9,7 @@ const { performance } = require("./builtins.js");
 const { once } = require("./builtins.js").events;
 
 const { TunnelError } = require("./agent.js");
+const { WrongClusterError } = require("./binding.js");
 const { clock, sleep } = require("./clock.js");
 const {
   certificateAdvice,
@@ -27,6 +28,7 @@ const { startTimer } = require("./timer.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
 /** @typedef {import("./connection.js").Connections} Connections */
+/** @typedef {import("./connection.js").Exchange} Exchange */
 /** @typedef {import("./plainwait.js").PlainWait} PlainWait */
 /** @typedef {import("./requests.js").Request} Request */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
@@ -70,8 +72,8 @@ class AttemptError extends Error {
   /**
    * @param {string} why
    * @param {{ isForeign?: boolean, isLate?: boolean, isDone?: false | undefined }} what
-   *   `isForeign`: the server is not an oarlock node. `isLate`: the attempt timed out. `isDone`:
-   *   false if the request was definitely not applied.
+   *   `isForeign`: the endpoint is probably not an oarlock node. `isLate`: the attempt timed out.
+   *   `isDone`: false if the request was definitely not applied.
    */
   constructor(why, { isForeign = false, isLate = false, isDone } = {}) {
     super(why);
@@ -97,8 +99,10 @@ class Attempt {
 
   /** The number of times that the request was sent. */
   sends = 0;
-  /** Whether the node sent a response, with any status. */
+  /** Whether the node sent a response, with any status. That of another cluster does not count. */
   hasResponse = false;
+  /** @type {WrongClusterError | undefined} Set if the attempt ended at another cluster. */
+  wrongCluster;
   /** Whether the call has tried this endpoint before, so that it needs a new connection. */
   isRetry = false;
   /** The IP address of the node, once the host name is resolved. */
@@ -131,6 +135,8 @@ class Attempt {
     this.#request = request;
     this.endpoint = endpoint;
     this.backoff = backoff;
+    /** The `performance.now()` at which the backoff ends. */
+    this.startsAt = performance.now() + backoff;
     this.#isBackground = isBackground;
   }
 
@@ -189,6 +195,7 @@ class Attempt {
   /** @param {() => Promise<Reply>} work */
   async #run(work) {
     this.#gate?.givenUp?.addEventListener("abort", this.#cancelIfGateIsClosed);
+    const removeListener = this.#connections.binding.onEnd(() => this.cancel());
     try {
       this.#cancelIfGateIsClosed();
       const { signal } = this.#stop;
@@ -201,6 +208,7 @@ class Attempt {
       this.#isLastAmbiguous &&= !wasNotApplied(this.error);
     }
     this.#gate?.givenUp?.removeEventListener("abort", this.#cancelIfGateIsClosed);
+    removeListener();
     this.#isOver = true;
     return this;
   }
@@ -218,6 +226,10 @@ class Attempt {
       try {
         return await work();
       } catch (error) {
+        if (error instanceof WrongClusterError) {
+          this.wrongCluster = error;
+          throw error;
+        }
         const isRejection = isAuthError(error);
         // A node that rejects a certificate may reset the connection before we can read the TLS
         // alert, so any failure over TLS triggers a reload.
@@ -250,18 +262,34 @@ class Attempt {
     if (error instanceof OarlockError || error instanceof AttemptError) {
       return error;
     }
+    if (error instanceof WrongClusterError) {
+      return new AttemptError(`${this.endpoint.text}: ${error.message}`, { isDone: false });
+    }
     const found = /** @type {Error & { code?: string }} */ (error);
     recordExhaustion(found);
     if (error instanceof TunnelError) {
-      const what = { isForeign: error.isDenied, isDone: /** @type {const} */ (false) };
-      return new AttemptError(`${this.endpoint.text}: ${error.message}`, what);
+      const isForeign = error.isDenied && !this.#connections.binding.hasReachedNode;
+      const why = `${this.endpoint.text}: ${error.message}`;
+      return new AttemptError(why, { isForeign, isDone: false });
     }
     const rejected = certificateAdvice(found);
     if (rejected !== undefined) {
       return new CertificateRejectedError(`${this.endpoint.text}: ${rejected}`);
     }
     const why = describeError(found, this.#connections.settings, this.sends > 0);
-    const isForeign = Boolean(found.code?.startsWith("HPE_"));
+    return this.#unknownFailure(why, Boolean(found.code?.startsWith("HPE_")));
+  }
+
+  /**
+   * Returns the error of an attempt that got no response from a node.
+   *
+   * A gateway can respond with anything while it restarts, even after it has forwarded the request.
+   * Only a client that has never reached a node concludes that its endpoint is wrong.
+   * @param {string} why
+   * @param {boolean} looksForeign Whether the response suggests a server that is not a node.
+   */
+  #unknownFailure(why, looksForeign) {
+    const isForeign = looksForeign && !this.#connections.binding.hasReachedNode;
     return new AttemptError(`${this.endpoint.text}: ${why}`, {
       isForeign,
       isDone: isForeign ? false : undefined,
@@ -286,12 +314,9 @@ class Attempt {
 
   /** @returns {Promise<Reply>} */
   async #exchange() {
-    const { isStream } = this.#request;
-    const { response, sentAt } = await this.#send(isStream ? EVENT_STREAM : "application/json");
-    if (isStream && isEventStream(response)) {
-      return { data: response, sentAt };
-    }
-    return this.#parse(response, await readAll(response), sentAt);
+    const accept = this.#request.isStream ? EVENT_STREAM : "application/json";
+    const { response, body, sentAt } = await this.#send(accept);
+    return body === undefined ? { data: response, sentAt } : this.#parse(response, body, sentAt);
   }
 
   /**
@@ -307,9 +332,8 @@ class Attempt {
       cancelTimer();
       cancelTimer = this.#endAfter(timeouts.streamIdle, "the event stream stalled");
     };
-    const { response, sentAt } = await this.#send(EVENT_STREAM);
-    if (!isEventStream(response)) {
-      const body = await readAll(response);
+    const { response, body, sentAt } = await this.#send(EVENT_STREAM);
+    if (body !== undefined) {
       try {
         return this.#parse(response, body, sentAt);
       } catch (error) {
@@ -354,11 +378,31 @@ class Attempt {
   }
 
   /**
+   * Sends the request, and returns the response of the client's cluster. The body is `undefined` for
+   * an event stream, which the caller reads.
+   * @param {string} accept
+   */
+  async #send(accept) {
+    const { response, admit, sentAt } = await this.#sendOnLiveConnection(accept);
+
+    // A 421 has other causes than a wrong cluster, and only its body shows which.
+    const body = response.statusCode === 421 ? await readAll(response) : undefined;
+    admit(response, body && parsed(body)?.type);
+    this.hasResponse = true;
+
+    if (accept === EVENT_STREAM && isEventStream(response)) {
+      this.#connections.binding.hasReachedNode = true;
+      return { response, body: undefined, sentAt };
+    }
+    return { response, body: body ?? await readAll(response), sentAt };
+  }
+
+  /**
    * Sends the request, and returns the response with its body unread. If the node closes a pooled
    * connection just as it is reused, the request is sent again on a new one.
    * @param {string} accept
    */
-  async #send(accept) {
+  async #sendOnLiveConnection(accept) {
     if (this.isRetry) {
       // A connection to the failed node may have entered the pool since the failure, as that of a
       // drained stream does.
@@ -381,7 +425,7 @@ class Attempt {
   /**
    * @param {string} accept
    * @param {boolean} isFresh
-   * @returns {Promise<{ response: IncomingMessage, sentAt: number }>}
+   * @returns {Promise<{ response: IncomingMessage, admit: Exchange["admit"], sentAt: number }>}
    */
   async #sendOver(accept, isFresh) {
     const { signal } = this.#stop;
@@ -392,7 +436,7 @@ class Attempt {
       this.address = address;
     };
     const how = { accept, isBackground: this.#isBackground, isFresh, onAddress, signal };
-    const sent = this.#connections.send(this.endpoint, this.#request, how);
+    const { sent, admit } = this.#connections.send(this.endpoint, this.#request, how);
     const stop = () => sent.destroy(signal.reason);
     signal.addEventListener("abort", stop, { once: true });
     sent.once("close", () => signal.removeEventListener("abort", stop));
@@ -413,10 +457,9 @@ class Attempt {
     });
     try {
       const [response] = await once(sent, "response");
-      this.hasResponse = true;
       // From here on, errors surface in the code that reads the body.
       sent.on("error", () => {});
-      return { response, sentAt };
+      return { response, admit, sentAt };
     } catch (error) {
       sent.on("error", () => {});
       const { code } = /** @type {{ code?: string }} */ (error);
@@ -440,11 +483,16 @@ class Attempt {
     const body = status >= 300 ? maskJwts(text) : text;
     const data = parsed(body);
     if (data !== undefined) {
-      this.#connections.quorumHint.recordResponse(status, data.type);
-      if (status >= 200 && status < 300 && this.#request.expects in data) {
+      const isReply = status >= 200 && status < 300 && this.#request.expects in data;
+      const isProblem = status >= 400 && "type" in data && "outcome" in data;
+      if (isReply || isProblem) {
+        this.#connections.binding.hasReachedNode = true;
+        this.#connections.quorumHint.recordResponse(status, data.type);
+      }
+      if (isReply) {
         return { data, sentAt };
       }
-      if (status >= 400 && "type" in data && "outcome" in data) {
+      if (isProblem) {
         const rejection = rejectionError(data);
         const why = `${this.endpoint.text}: ${data.detail}`;
         const isDone = data.outcome === "not_done" ? false : undefined;
@@ -470,12 +518,11 @@ class Attempt {
     }
     const start = JSON.stringify(body.slice(0, 200).split(/\s+/).join(" ").slice(0, 80));
     const why = status === 407
-      ? `${this.endpoint.text}: the proxy requires a valid user and password in the proxy URL (407)`
-      : `${this.endpoint.text}: the response is not from an oarlock node: ${status} ${start}`;
+      ? "the proxy requires a valid user and password in the proxy URL (407)"
+      : `the response is not from an oarlock node: ${status} ${start}`;
     // A proxy returns 429 or 5xx when it gets no response from the nodes. One of them may still
     // have received the request.
-    const isForeign = status !== 429 && status < 500;
-    throw new AttemptError(why, { isForeign, isDone: isForeign ? false : undefined });
+    throw this.#unknownFailure(why, status !== 429 && status < 500);
   }
 }
 
@@ -495,8 +542,8 @@ function authErrorOf({ type, detail, auth_error: reported }) {
 }
 
 /** @param {IncomingMessage} response */
-function isEventStream(response) {
-  return Boolean(response.headers["content-type"]?.startsWith(EVENT_STREAM));
+function isEventStream({ statusCode, headers }) {
+  return statusCode === 200 && Boolean(headers["content-type"]?.startsWith(EVENT_STREAM));
 }
 
 /**

@@ -34,6 +34,7 @@ const { leader, observe, watch } = require("./watch.js");
 
 const OPTIONS = [
   "endpoints",
+  "cluster",
   "token",
   "audience",
   "ca",
@@ -59,6 +60,7 @@ const STATUS_TIMEOUT = 3_000;
 const ENCLOSING_MAX = 256;
 
 class Client {
+  /** The nodes for new calls. A call with multiple requests must read this field only once. */
   #nodes;
   #timeout;
   /** The default identity, from `OARLOCK_OWNER` and `OARLOCK_AS`. */
@@ -73,7 +75,8 @@ class Client {
     /** @type {import("./settings.js").Variables} */
     const { OARLOCK_OWNER = "", OARLOCK_AS = "", OARLOCK_ENCLOSING_LEASES } = variables;
     const settings = readSettings(options, variables);
-    this.#nodes = new Nodes(settings);
+    this.#nodes = new Nodes(settings, this.#timeout);
+    this.#followReplacement();
     this.#identity = {
       owner: clean(OARLOCK_OWNER) || undefined,
       as: clean(OARLOCK_AS) || undefined,
@@ -187,7 +190,8 @@ class Client {
     if (name === undefined) {
       throw new TypeError("holder name is missing; pass it or set OARLOCK_AS");
     }
-    return new NamedHolder(this.#nodes, this.#timeout, { ...this.#identity, as: holderName(name) });
+    const identity = { ...this.#identity, as: holderName(name) };
+    return new NamedHolder(() => this.#nodes, this.#timeout, identity);
   }
 
   /**
@@ -204,11 +208,12 @@ class Client {
    * @returns {AsyncGenerator<LockState, void, undefined>}
    */
   async *list(prefix = "") {
+    const nodes = this.#nodes;
     /** @type {string | null} */
     let cursor = null;
     do {
       /** @type {import("./nodes.js").Result} */
-      const reply = await this.#nodes.send(page(prefix, cursor), this.#timeout);
+      const reply = await nodes.send(page(prefix, cursor), this.#timeout);
       yield* reply.data.locks;
       cursor = reply.data.cursor ?? null;
     } while (cursor !== null);
@@ -230,6 +235,13 @@ class Client {
     const limit = Math.min(this.#timeout, STATUS_TIMEOUT);
     const states = await this.#nodes.each(request, limit, this.#timeout);
     return states.find((state) => state.ready && state.leader_id) ?? states[0];
+  }
+
+  #followReplacement() {
+    this.#nodes.onReplaced((successor) => {
+      this.#nodes = successor;
+      this.#followReplacement();
+    });
   }
 
   /**

@@ -11,9 +11,17 @@ const { QuorumHint } = require("./quorum.js");
 const { addresses, wouldLeak } = require("./settings.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
+/** @typedef {import("./binding.js").ClusterBinding} ClusterBinding */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 /** @typedef {import("./settings.js").Settings} Settings */
 /** @typedef {import("./requests.js").Request} Request */
+
+/**
+ * @typedef {object} Exchange A request that is being sent.
+ * @property {import("node:http").ClientRequest} sent The caller listens to its events.
+ * @property {(response: IncomingMessage, problemType?: unknown) => void} admit Must be called before
+ *   the response is used. Closes the connection and throws if the response is from another cluster.
+ */
 
 /** Maximum size of a response. A page of a lock listing is much smaller. */
 const RESPONSE_BYTES_MAX = 16 * 1024 * 1024;
@@ -129,8 +137,12 @@ class Connections {
   #known;
   quorumHint = new QuorumHint();
 
-  /** @param {Settings} settings */
-  constructor(settings) {
+  /**
+   * @param {Settings} settings
+   * @param {ClusterBinding} binding
+   */
+  constructor(settings, binding) {
+    this.binding = binding;
     this.credentials = new CredentialReloader(settings);
     this.#known = new Map(settings.endpoints.map((endpoint) => [endpoint, new Addresses()]));
     this.#tls = settings.tls;
@@ -162,7 +174,7 @@ class Connections {
   }
 
   /**
-   * Sends a request. The caller listens to its events.
+   * Sends a request.
    * @param {Endpoint} endpoint
    * @param {Request} request
    * @param {object} how
@@ -172,7 +184,7 @@ class Connections {
    * @param {boolean} [how.isUpgrade] Requests an upgrade to a pipelined connection.
    * @param {(address: string) => void} how.onAddress Receives the IP address of the node.
    * @param {AbortSignal} [how.signal] Aborts the setup of a tunnel.
-   * @returns {import("node:http").ClientRequest}
+   * @returns {Exchange}
    */
   send(endpoint, request, { accept, isBackground, isFresh, isUpgrade, onAddress, signal }) {
     const { settings } = this;
@@ -180,13 +192,7 @@ class Connections {
     const forwarder = settings.tls === undefined ? settings.source.proxy : undefined;
     const peer = forwarder ?? endpoint;
     if (wouldLeak(settings)) {
-      if (isAddress(peer.host) && !addresses.isLoopback(peer.host)) {
-        throw leak(peer);
-      }
-      // The proxy resolves the endpoint's name, so this client cannot check where it leads.
-      if (forwarder && endpoint.host !== "localhost" && !addresses.isLoopback(endpoint.host)) {
-        throw leak(endpoint);
-      }
+      requireLoopback(endpoint, forwarder);
     }
     const body = request.body === undefined ? "" : JSON.stringify(request.body);
     /** @type {import("node:http").OutgoingHttpHeaders} */
@@ -195,7 +201,10 @@ class Connections {
       ...(forwarder ? { Host: endpoint.authority, ...forwarder.headers } : {}),
       ...(isUpgrade ? { Connection: "upgrade", Upgrade: "oarlock-calls" } : {}),
     };
-    const { token, tokens } = this.credentials;
+    if (this.binding.id !== undefined) {
+      headers["Oarlock-Cluster"] = this.binding.id;
+    }
+    const { token } = this.credentials;
     if (token.value !== undefined) {
       headers.Authorization = `Bearer ${token.value}`;
     }
@@ -214,12 +223,6 @@ class Connections {
       tunnelOptions: { isBackground, signal },
     };
     const sent = settings.tls ? https.request(options) : http.request(options);
-    // Every request of this client goes to a path under /v1/, where nodes check the token.
-    sent.once(isUpgrade ? "upgrade" : "response", ({ statusCode = 0 }) => {
-      if (isUpgrade || statusCode >= 200 && statusCode < 300) {
-        tokens.onAccepted(token);
-      }
-    });
     sent.on("socket", (socket) => {
       // If a request is destroyed just as its response ends, Node removes its own listener before
       // the socket emits the error. Without a listener, that error would crash the process.
@@ -240,7 +243,21 @@ class Connections {
       socket.connecting ? socket.once("connect", connected) : connected();
     });
     sent.end(body);
-    return sent;
+
+    /** @type {Exchange["admit"]} */
+    const admit = ({ headers, statusCode = 0 }, problemType) => {
+      try {
+        this.binding.check(headers, problemType);
+      } catch (error) {
+        sent.destroy();
+        throw error;
+      }
+      // Every request of this client goes to a path under /v1/, where nodes check the token.
+      if (isUpgrade ? statusCode === 101 : statusCode >= 200 && statusCode < 300) {
+        this.credentials.tokens.onAccepted(token);
+      }
+    };
+    return { sent, admit };
   }
 
   /** @param {Endpoint} endpoint */
@@ -290,6 +307,22 @@ class Connections {
       onAddress(ordered[0]?.address ?? "");
       return ordered;
     });
+  }
+}
+
+/**
+ * Throws if a plaintext request would leave this host. Names are checked after their lookup.
+ * @param {Endpoint} endpoint
+ * @param {import("./settings.js").Proxy | undefined} forwarder
+ */
+function requireLoopback(endpoint, forwarder) {
+  const peer = forwarder ?? endpoint;
+  if (isAddress(peer.host) && !addresses.isLoopback(peer.host)) {
+    throw leak(peer);
+  }
+  // The proxy resolves the endpoint's name, so this client cannot check where it leads.
+  if (forwarder && endpoint.host !== "localhost" && !addresses.isLoopback(endpoint.host)) {
+    throw leak(endpoint);
   }
 }
 

@@ -16,6 +16,7 @@ const { leasesOf } = require("./renewal.js");
 const { holderRelease, holderRenewal, singleLockSpec, withRequestId } = require("./requests.js");
 const { tryAcquire, waitForGrant } = require("./waiting.js");
 
+/** @typedef {import("./call.js").Call} Call */
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
@@ -27,17 +28,17 @@ const { tryAcquire, waitForGrant } = require("./waiting.js");
 const resend = { after: LEGACY_WAIT_MAX / 2 };
 
 class NamedHolder {
-  #nodes;
+  #currentNodes;
   #timeout;
   #identity;
 
   /**
-   * @param {Nodes} nodes
+   * @param {() => Nodes} currentNodes Returns the nodes for a new call.
    * @param {number} timeout
    * @param {import("./identity.js").Identity & { as: string }} identity
    */
-  constructor(nodes, timeout, identity) {
-    this.#nodes = nodes;
+  constructor(currentNodes, timeout, identity) {
+    this.#currentNodes = currentNodes;
     this.#timeout = timeout;
     this.#identity = { ...identity, isPersistent: true };
   }
@@ -54,11 +55,13 @@ class NamedHolder {
   async acquire(lock, options) {
     const spec = singleLockSpec(lock, options, this.#identity);
     const { signal } = options;
-    return await untilHeld(spec, this.#timeout, signal, async (wait) => {
+    const nodes = this.#currentNodes();
+    const call = nodes.startCall(spec.wait + this.#timeout);
+    return await untilHeld(spec, call, signal, async (wait) => {
       try {
         const reply = wait > 0
-          ? await this.#wait({ ...spec, wait }, options)
-          : await tryAcquire(this.#nodes, withRequestId(spec), this.#timeout, { givenUp: signal });
+          ? await this.#wait(nodes, call, { ...spec, wait }, options)
+          : await tryAcquire(nodes, withRequestId(spec), this.#timeout, { call, givenUp: signal });
         const isLost = leasesOf(reply).some(({ until }) => until <= clock.now());
         return isLost ? undefined : { lock: reply.data.lock, token: reply.data.token };
       } catch (error) {
@@ -77,23 +80,25 @@ class NamedHolder {
    */
   async renew(options = {}) {
     const request = holderRenewal(this.name, options);
-    return (await sendByName(this.#nodes, request, this.#timeout, "renewal")).data;
+    return (await sendByName(this.#currentNodes(), request, this.#timeout, "renewal")).data;
   }
 
   /** @param {string} [lock] */
   async release(lock) {
     const request = holderRelease(this.name, lock);
-    const { data } = await sendByName(this.#nodes, request, this.#timeout, "release");
+    const { data } = await sendByName(this.#currentNodes(), request, this.#timeout, "release");
     /** @type {import("./index.js").Grant[]} */
     const ended = data.released;
     return [...new Set(ended.filter((one) => !one.freeze).map((one) => one.lock))].sort();
   }
 
   /**
+   * @param {Nodes} nodes
+   * @param {Call} call
    * @param {AcquireSpec} spec
    * @param {import("./index.js").HolderLockOptions} options
    */
-  async #wait(spec, { signal, onWait }) {
+  async #wait(nodes, call, spec, { signal, onWait }) {
     const ends = performance.now() + spec.wait;
     const stop = new AbortController();
     const giveUp = () => stop.abort(signal?.reason);
@@ -103,7 +108,8 @@ class NamedHolder {
     signal?.addEventListener("abort", giveUp, { once: true });
     try {
       const request = withWait(withRequestId(spec), Math.min(spec.wait, LEGACY_WAIT_MAX));
-      return await waitForGrant(this.#nodes, request, {
+      return await waitForGrant(nodes, request, {
+        call,
         locks: spec.locks,
         ends,
         timeout: this.#timeout,
@@ -111,7 +117,7 @@ class NamedHolder {
         signal: stop.signal,
         localSignal: stop.signal,
         // A resend that gave up its connection to a local waiter would lose the queue position.
-        follow: () => this.#follow(spec, ends, listener, stop.signal),
+        follow: () => this.#follow(nodes, call, spec, ends, listener, stop.signal),
       });
     } catch (error) {
       signal?.throwIfAborted();
@@ -123,14 +129,16 @@ class NamedHolder {
 
   /**
    * Waits in the cluster's queue until `ends`, and resends a long wait before it times out.
+   * @param {Nodes} nodes
+   * @param {Call} call
    * @param {AcquireSpec} spec
    * @param {number} ends
    * @param {(event: any) => void} listener
    * @param {AbortSignal} signal
    */
-  async #follow(spec, ends, listener, signal) {
+  async #follow(nodes, call, spec, ends, listener, signal) {
     // JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
-    const waitMax = this.#nodes.hasJwt ? REQUEST_WAIT_MAX : LEGACY_WAIT_MAX;
+    const waitMax = nodes.hasJwt ? REQUEST_WAIT_MAX : LEGACY_WAIT_MAX;
     let replacesWait = false;
     for (;;) {
       signal.throwIfAborted();
@@ -144,8 +152,8 @@ class NamedHolder {
       try {
         const request = withWait(withRequestId(spec), wait);
         const waitEnds = performance.now() + wait;
-        const caller = { waitEnds, givenUp: stop.signal, signal: stop.signal, replacesWait };
-        return await this.#nodes.follow(request, wait + this.#timeout, listener, caller);
+        const caller = { call, waitEnds, givenUp: stop.signal, signal: stop.signal, replacesWait };
+        return await nodes.follow(request, wait + this.#timeout, listener, caller);
       } catch (error) {
         if (error !== due && !(mayRequeue(error) && performance.now() < ends)) {
           throw error;

@@ -34,6 +34,15 @@ export interface ClientOptions {
    */
   endpoints?: string | Iterable<string> | undefined;
   /**
+   * The ID of the cluster, as 32 hexadecimal digits. The client then uses only that cluster, and those
+   * that are restored from its backups. Defaults to `OARLOCK_CLUSTER`, unless `endpoints` is given.
+   *
+   * Without an ID, the client uses the cluster that it reaches first. If all endpoints belong to one
+   * other cluster for a whole `timeout`, its calls fail and its locks are lost. Later calls use the
+   * other cluster.
+   */
+  cluster?: string | undefined;
+  /**
    * The access token or a JWT. Defaults to `OARLOCK_ACCESS_TOKEN`, or the file in
    * `OARLOCK_TOKEN_FILE`.
    */
@@ -456,7 +465,7 @@ export class OarlockError extends Error {
 }
 /** A setting or environment variable is invalid, or would expose the access token. */
 export class SettingsError extends OarlockError {}
-/** No node responded in time. The request was not applied. */
+/** No node of the client's cluster responded in time. The request was not applied. */
 export class Unreachable extends OarlockError {}
 /**
  * The response was lost. The request may or may not have been applied.
@@ -578,6 +587,7 @@ export type ErrorType =
   | "values-full"
   | "wait-timeout"
   | "waiter-removed"
+  | "wrong-cluster"
   | AddedLater;
 
 /** The body of an error response of the HTTP API. */

@@ -7,8 +7,10 @@
 "use strict";
 
 const { performance } = require("./builtins.js");
+const { timeouts } = require("./attempt.js");
 const { sleep } = require("./clock.js");
-const { LateGrantError, LockHeld } = require("./errors.js");
+const { LateGrantError, LockHeld, UnknownOutcome, Unreachable } = require("./errors.js");
+const { unknownOutcome } = require("./nodes.js");
 
 /**
  * Milliseconds between attempts. A fast cluster can also keep granting leases that have no time left,
@@ -17,16 +19,16 @@ const { LateGrantError, LockHeld } = require("./errors.js");
 const RETRY_DELAY = 100;
 
 /**
- * Repeats an acquire until its grant is held, or the wait plus the timeout has passed.
+ * Repeats an acquire until its grant is held, or the deadline of the call has passed.
  * @template T
  * @param {import("./requests.js").AcquireSpec} spec
- * @param {number} timeout
+ * @param {import("./call.js").Call} call Lasts for the wait plus the client's timeout.
  * @param {AbortSignal | undefined} signal
  * @param {(wait: number) => Promise<T | undefined>} attempt Acquires with a new request ID and the
  *   rest of the wait. Returns `undefined` if the grant is lost.
  * @returns {Promise<T>}
  */
-async function untilHeld(spec, timeout, signal, attempt) {
+async function untilHeld(spec, call, signal, attempt) {
   const waitEnds = performance.now() + spec.wait;
   let hasDiscarded = false;
   for (let wait = spec.wait;; wait = spec.wait && Math.max(waitEnds - performance.now(), 1)) {
@@ -34,7 +36,11 @@ async function untilHeld(spec, timeout, signal, attempt) {
     const held = await attempt(wait).catch((error) => {
       // The discarded grant can block the retry, through its minimum hold time or its lock-delay. A
       // program would conclude from `LockHeld` that another host does the work.
-      if (hasDiscarded && error instanceof LockHeld && error.type !== "frozen") {
+      const isBlocked = error instanceof LockHeld && error.type !== "frozen";
+      // The retry had only the time that the discarded grants have left, so they are the cause.
+      const isCutOff = (error instanceof Unreachable || error instanceof UnknownOutcome) &&
+        call.left === 0 && !call.endReason;
+      if (hasDiscarded && (isBlocked || isCutOff)) {
         throw new LateGrantError(spec.names, "check for slow responses", { cause: error });
       }
       throw error;
@@ -43,12 +49,16 @@ async function untilHeld(spec, timeout, signal, attempt) {
       return held;
     }
     hasDiscarded = true;
+    if (call.endReason) {
+      throw unknownOutcome(call.endReason);
+    }
     // The cluster would report the tick of `once` as taken, and the call would return `false`
     // although no host runs the job.
     if (spec.tick !== undefined) {
       throw new LateGrantError(spec.names, "run this tick with lock()");
     }
-    if (performance.now() >= waitEnds + timeout) {
+    // An attempt that the deadline interrupts could leave a lease that nobody releases.
+    if (call.left <= RETRY_DELAY + timeouts.lastAttempt) {
       throw new LateGrantError(spec.names, "check for slow responses");
     }
     await sleep(RETRY_DELAY, { signal });

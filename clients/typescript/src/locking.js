@@ -20,9 +20,11 @@ const { LEGACY_WAIT_MAX, legacyAcquire, needsFallback } = require("./legacy.js")
 const { HeldLeases, leasesOf } = require("./renewal.js");
 const { withRequestId } = require("./requests.js");
 const { throwIfTickTaken } = require("./ticks.js");
+const { startTimer } = require("./timer.js");
 const { notifyReleased, tryAcquire, waitForGrant } = require("./waiting.js");
 const { warn } = require("./warn.js");
 
+/** @typedef {import("./call.js").Call} Call */
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./nodes.js").Result} Result */
 /** @typedef {import("./requests.js").Request} Request */
@@ -48,6 +50,7 @@ const LEASE_ENDED = ["lease-gone", "lease-unknown"];
 
 /** One acquire request, which the caller may abort at any time. */
 class Acquisition {
+  #call;
   #isKnown;
   #known = () => {};
   #nodes;
@@ -66,12 +69,14 @@ class Acquisition {
 
   /**
    * @param {Nodes} nodes
+   * @param {Call} call
    * @param {AcquireSpec} spec
    * @param {number} wait
    * @param {number} timeout
    * @param {(event: any) => void} listener
    */
-  constructor(nodes, spec, wait, timeout, listener) {
+  constructor(nodes, call, spec, wait, timeout, listener) {
+    this.#call = call;
     this.#nodes = nodes;
     this.#spec = spec;
     this.#timeout = timeout;
@@ -122,13 +127,13 @@ class Acquisition {
     const reply = await this.#sendWithFallback(wait, listener);
     const holding = new HeldLeases(this.#nodes, leasesOf(reply), this.#spec);
     try {
-      await holding.confirm();
+      await holding.confirm(this.#call);
     } catch (error) {
       holding.release();
       const isLost = error instanceof UnknownOutcome || error instanceof Unreachable ||
         mayRequeue(error);
       if (!isLost) {
-        await cleanUp(this.#releaseUnused(holding.leases.map(({ id }) => id)));
+        await cleanUp(this.#releaseUnused(holding.leases.map(({ id }) => id)), this.#call.left);
         throw error;
       }
     }
@@ -142,10 +147,11 @@ class Acquisition {
    */
   async #sendWithFallback(wait, listener) {
     const ends = performance.now() + wait;
+    const caller = { call: this.#call, givenUp: this.#stopLocal.signal };
     const send = (/** @type {Request} */ request, /** @type {boolean} */ isLegacy) => {
       const sending = wait > 0
         ? this.#queue(request, ends, listener)
-        : tryAcquire(this.#nodes, request, this.#timeout, { givenUp: this.#stopLocal.signal });
+        : tryAcquire(this.#nodes, request, this.#timeout, caller);
       return sending.catch((error) => {
         if (this.#spec.tick !== undefined) {
           throwIfTickTaken(error, isLegacy);
@@ -162,7 +168,8 @@ class Acquisition {
         throw error;
       }
     }
-    const older = await legacyAcquire(this.#nodes, this.#spec, request, this.#timeout);
+    const limit = Math.min(this.#timeout, this.#call.left);
+    const older = await legacyAcquire(this.#nodes, this.#spec, request, limit);
     this.#stop.signal.throwIfAborted();
     return await send(older, true);
   }
@@ -183,6 +190,7 @@ class Acquisition {
       listener(event);
     };
     return waitForGrant(this.#nodes, request, {
+      call: this.#call,
       locks: this.#spec.locks,
       ends,
       timeout: this.#timeout,
@@ -236,8 +244,9 @@ function placeOf(event) {
  * @param {(event: any) => unknown} onQueued
  */
 async function acquire(nodes, spec, timeout, signal, onQueued) {
-  return await untilHeld(spec, timeout, signal, (wait) => {
-    return acquireAndRequeue(nodes, { ...spec, wait }, timeout, signal, onQueued);
+  const call = nodes.startCall(spec.wait + timeout);
+  return await untilHeld(spec, call, signal, (wait) => {
+    return acquireAndRequeue(nodes, call, { ...spec, wait }, timeout, signal, onQueued);
   });
 }
 
@@ -245,17 +254,18 @@ async function acquire(nodes, spec, timeout, signal, onQueued) {
  * Acquires the locks, and queues again if the request loses its position. Returns `undefined` if the
  * grant is already lost.
  * @param {Nodes} nodes
+ * @param {Call} call
  * @param {AcquireSpec} spec
  * @param {number} timeout
  * @param {AbortSignal | undefined} signal
  * @param {(event: any) => unknown} onQueued
  */
-async function acquireAndRequeue(nodes, spec, timeout, signal, onQueued) {
+async function acquireAndRequeue(nodes, call, spec, timeout, signal, onQueued) {
   const ends = performance.now() + spec.wait;
   for (let { wait } = spec;; wait = Math.max(ends - performance.now(), 1)) {
     try {
       const requestWait = Math.min(wait, REQUEST_WAIT_MAX);
-      return await acquireOnce(nodes, spec, requestWait, timeout, signal, onQueued);
+      return await acquireOnce(nodes, call, spec, requestWait, timeout, signal, onQueued);
     } catch (error) {
       // Below feature level 7, a longer wait ends after an hour.
       if (error instanceof WaitTimeout && wait > LEGACY_WAIT_MAX && performance.now() < ends) {
@@ -289,20 +299,21 @@ async function acquireAndRequeue(nodes, spec, timeout, signal, onQueued) {
  * Sends one request, and undoes it if the signal is aborted or `onQueued` throws. If the grant is
  * already lost, releases it and returns `undefined`.
  * @param {Nodes} nodes
+ * @param {Call} call
  * @param {AcquireSpec} spec
  * @param {number} wait
  * @param {number} timeout
  * @param {AbortSignal | undefined} signal
  * @param {(event: any) => unknown} onQueued May return a promise.
  */
-async function acquireOnce(nodes, spec, wait, timeout, signal, onQueued) {
+async function acquireOnce(nodes, call, spec, wait, timeout, signal, onQueued) {
   /** @type {(reason: unknown) => void} */
   let giveUp = () => {};
   const givenUp = new Promise((_, reject) => {
     giveUp = reject;
   });
   const stop = () => giveUp(signal?.reason);
-  const acquisition = new Acquisition(nodes, spec, wait, timeout, (event) => {
+  const acquisition = new Acquisition(nodes, call, spec, wait, timeout, (event) => {
     new Promise((resolve) => resolve(onQueued(event))).catch(giveUp);
   });
   signal?.addEventListener("abort", stop, { once: true });
@@ -313,7 +324,7 @@ async function acquireOnce(nodes, spec, wait, timeout, signal, onQueued) {
     if (holding.state !== "held") {
       // The next attempt would be rejected by this lease, so it waits for the release. If the release
       // fails, the lease is about to expire anyway.
-      await Promise.race([acquisition.undo().catch(() => {}), givenUp]);
+      await waitAtMost(Promise.race([acquisition.undo().catch(() => {}), givenUp]), call.left);
       return undefined;
     }
     holding.keepAlive();
@@ -321,7 +332,7 @@ async function acquireOnce(nodes, spec, wait, timeout, signal, onQueued) {
   } catch (error) {
     // After an unknown outcome, the request may still be queued.
     if (!acquisition.hasFailed || error instanceof UnknownOutcome) {
-      await cleanUp(acquisition.undo());
+      await cleanUp(acquisition.undo(), call.left);
     }
     throw error;
   } finally {
@@ -368,6 +379,10 @@ async function release(holding, timeout) {
  * @param {number} limit
  */
 async function releaseLeases(nodes, ids, limit) {
+  // The leases have ended with their cluster.
+  if (nodes.binding.endReason) {
+    return;
+  }
   // Hedge early enough that a release on a dead pooled connection is retried within its limit.
   const hedgeDelay = Math.min(timeouts.hedgeDelay, limit / 3);
   const calls = Array.from(ids, (id) => {
@@ -384,9 +399,9 @@ async function releaseLeases(nodes, ids, limit) {
 /**
  * Waits briefly for a cleanup, which continues in the background if it takes longer.
  * @param {Promise<void>} work
+ * @param {number} [left] The milliseconds until the caller's deadline.
  */
-async function cleanUp(work) {
-  const done = new AbortController();
+async function cleanUp(work, left = Infinity) {
   const finished = work.catch((error) => {
     // A rejection means that the lease had already ended.
     if (!(error instanceof Refused)) {
@@ -395,8 +410,21 @@ async function cleanUp(work) {
           error.message,
       );
     }
-  }).finally(() => done.abort());
-  await Promise.race([finished, sleep(CLEANUP_MAX, { signal: done.signal })]);
+  });
+  await waitAtMost(finished, Math.min(CLEANUP_MAX, left));
+}
+
+/**
+ * Waits until a promise settles, or `span` milliseconds have passed.
+ * @param {Promise<unknown>} promise
+ * @param {number} span
+ */
+function waitAtMost(promise, span) {
+  return new Promise((resolve, reject) => {
+    const ends = performance.now() + span;
+    const cancelTimer = startTimer(Infinity, () => resolve(undefined), { ends });
+    promise.then(resolve, reject).finally(cancelTimer);
+  });
 }
 
 module.exports = { acquire, mayRequeue, placeOf, release, REQUEST_WAIT_MAX, withWait };

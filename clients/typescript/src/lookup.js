@@ -3,6 +3,7 @@
 // A lookup takes 5 s if the first name server is down, and fails if all are. That is longer than an
 // attempt may take, and the addresses have rarely changed. A lookup therefore outlives the attempt
 // that started it, and a new connection uses the kept addresses if the lookup is slow or fails.
+// "No such name" is a result and not a failure: the former addresses may belong to another host now.
 //
 // Only `dns.lookup` resolves a name as the system does, with /etc/hosts and search domains. It cannot
 // be canceled, keeps the process alive, and occupies a thread of libuv's pool, which runs only two
@@ -37,6 +38,8 @@ class Host {
   /** @type {Promise<void> | undefined} The lookup in progress. */
   #lookup;
   #name;
+  /** The time at which the last lookup finished, provided that it succeeded. */
+  #resolvedAt = -Infinity;
   /** Resolves when the latest lookup has finished, or has taken `LOOKUP_WAIT`. */
   #waited = Promise.resolve();
 
@@ -68,6 +71,30 @@ class Host {
     const state = this.#failure ? `failed: ${this.#failure.message}` : "has not finished";
     const error = new Error(`the DNS lookup of ${this.#name} ${state}`);
     return Object.assign(error, { code: this.#failure?.code });
+  }
+
+  /**
+   * Returns whether the host has an address that is not in the set.
+   * @param {ReadonlySet<string>} tried
+   */
+  hasAddressBesides(tried) {
+    return this.#addresses.some(({ address }) => !tried.has(address));
+  }
+
+  /**
+   * Returns whether the last lookup succeeded after `since`, and the set has all its addresses of one
+   * IP version. Nodes often listen on only one version, although a name such as `localhost` has both.
+   * @param {ReadonlySet<string>} tried
+   * @param {number} since
+   */
+  isCoveredBy(tried, since) {
+    if (net.isIP(this.#name) !== 0) {
+      return true;
+    }
+    return this.#resolvedAt >= since && [4, 6].some((version) => {
+      const found = this.#addresses.filter(({ family }) => family === version);
+      return found.length > 0 && found.every(({ address }) => tried.has(address));
+    });
   }
 
   /** Looks the name up if it has no address. Returns whether it has one after the lookup. */
@@ -114,9 +141,15 @@ class Host {
         });
       });
       const now = performance.now();
+      this.#resolvedAt = now;
       this.#freshUntil = now + Math.min(now - startedAt, FRESH_MAX);
     } catch (error) {
       this.#failure = /** @type {NodeJS.ErrnoException} */ (error);
+      this.#resolvedAt = -Infinity;
+      // Node reports both EAI_NONAME and EAI_NODATA with this code.
+      if (this.#failure.code === "ENOTFOUND") {
+        this.#addresses = [];
+      }
     }
   }
 }

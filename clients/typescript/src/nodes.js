@@ -15,7 +15,8 @@
 // to ready nodes, but keeps those to a node that is cut off from its peers, and that node responds
 // with 503 for as long as the fault lasts. The backoff limits the rate of these new connections.
 //
-// If every node rejects the client certificate, the call fails early, since retries cannot help.
+// If every node rejects the client certificate, the call fails early, since retries cannot help. A
+// response of another cluster counts as not applied, and call.js decides when it ends the call.
 //
 // The hedging delay and the backoff grow, to spare a slow cluster. A renewal is the exception, because
 // the lock is lost if it is late. It starts a new attempt at least once per hedging delay, and behind
@@ -25,6 +26,8 @@
 
 const { performance } = require("./builtins.js");
 const { Attempt, AttemptError, CertificateRejectedError, timeouts } = require("./attempt.js");
+const { ClusterBinding } = require("./binding.js");
+const { Call } = require("./call.js");
 const { clock, sleep } = require("./clock.js");
 const { Connections } = require("./connection.js");
 const { certificateError, Refused, SettingsError, UnknownOutcome, Unreachable } = require(
@@ -56,6 +59,7 @@ const { startTimer } = require("./timer.js");
  */
 /**
  * @typedef {object} Caller What limits the retries, besides the timeout.
+ * @property {Call} [call] The call that the request is part of, if it has multiple requests.
  * @property {number | undefined} [waitEnds] For an acquire that may wait, the `performance.now()`
  *   at which the wait times out. For rate rejections, it takes the place of the timeout.
  * @property {AbortSignal | undefined} [givenUp] Ends the call with its reason, provided that no
@@ -64,6 +68,7 @@ const { startTimer } = require("./timer.js");
  * @property {AbortSignal | undefined} [signal] Ends the call in any case.
  * @property {boolean} [replacesWait] Whether the call continues a named holder's wait, whose
  *   connection has just been closed.
+ * @property {(reason: string) => void} [onWrongCluster] Receives each rejection by another cluster.
  */
 
 /** The hedging delay grows by this factor per unresponsive node, to spare a slow cluster. */
@@ -110,10 +115,17 @@ class Nodes {
   /** The time before which no pipelined connection is attempted. */
   #pipelineRetryAt = 0;
   #limiters;
+  #timeout;
 
-  /** @param {Settings} settings */
-  constructor(settings) {
-    this.#connections = new Connections(settings);
+  /**
+   * @param {Settings} settings
+   * @param {number} timeout The client's timeout.
+   * @param {ClusterBinding} [binding]
+   */
+  constructor(settings, timeout, binding = new ClusterBinding(settings.source.cluster)) {
+    this.binding = binding;
+    this.#timeout = timeout;
+    this.#connections = new Connections(settings, binding);
     this.quorumHint = this.#connections.quorumHint;
     this.#endpoints = settings.endpoints;
     /** Identifies the cluster within this process. */
@@ -132,6 +144,27 @@ class Nodes {
     /** Index of the node to try first. It advances when that node fails. */
     this.#first = 0;
     this.scheduler = new KeepAliveScheduler((...renewals) => this.sendPipelined(...renewals));
+  }
+
+  /**
+   * Calls `listener` with the nodes for later calls when the cluster is replaced, and then reports
+   * all locks as lost. In that order, a program that reacts to a loss already uses the new cluster.
+   * @param {(successor: Nodes) => void} listener
+   */
+  onReplaced(listener) {
+    this.binding.onEnd((binding) => {
+      listener(new Nodes(this.#connections.credentials.loaded, this.#timeout, binding));
+      this.scheduler.checkNow();
+      this.#endpoints.forEach((endpoint) => this.#connections.discardIdle(endpoint));
+    });
+  }
+
+  /**
+   * Starts a call that may take `span` milliseconds.
+   * @param {number} span
+   */
+  startCall(span) {
+    return new Call(this.#connections, this.#timeout, span);
   }
 
   /** Whether the client authenticates with a JWT. */
@@ -183,21 +216,28 @@ class Nodes {
    * @returns {Promise<Result>}
    */
   async send(request, limit, how = {}) {
-    const ends = performance.now() + limit;
+    const call = how.caller?.call ?? this.startCall(limit);
+    const ends = Math.min(performance.now() + limit, call.ends);
     if (this.#pendingIdToken) {
-      await this.#pendingIdToken.waitForToken(limit);
+      await this.#pendingIdToken.waitForToken(Math.min(limit, call.left));
     }
     await this.#waitForAddress(ends, how.caller?.givenUp);
     const limiter = this.#limiters[how.purpose ?? "call"];
     // Time spent waiting for a slot does not count towards the hedging delay.
-    if (!await limiter.acquire(ends - performance.now(), how.isBackground ?? false)) {
+    const queued = limiter.acquire(ends - performance.now(), how.isBackground ?? false);
+    const hasSlot = await this.binding.unlessEnded(queued);
+    if (hasSlot === undefined) {
+      queued.then((isGranted) => isGranted && limiter.release());
+      throw unreachable(call.endReason);
+    }
+    if (!hasSlot) {
       throw new Unreachable(
         `the request was not sent: it timed out behind other requests of this process to ` +
           `${this.cluster}; check that the nodes respond, send fewer at once, or increase \`timeout\``,
       );
     }
     try {
-      return await this.#sendWithRetries(request, ends, how);
+      return await this.#sendWithRetries(request, call, ends, how);
     } finally {
       limiter.release();
     }
@@ -205,16 +245,18 @@ class Nodes {
 
   /**
    * @param {Request} request
+   * @param {Call} call
    * @param {number} ends
    * @param {NonNullable<Parameters<Nodes["send"]>[2]>} how
    * @returns {Promise<Result>}
    */
   async #sendWithRetries(
     request,
+    call,
     ends,
     { hedgeDelay = timeouts.hedgeDelay, isBackground = false, purpose, tally, caller },
   ) {
-    const state = new RetryState(this, request, isBackground, ends, caller);
+    const state = new RetryState(this, request, isBackground, call, ends, caller);
     const isRenewal = purpose === "renewal" || purpose === "confirmation";
     if (isRenewal) {
       // A renewal is retried until the very end: even a last-moment one can save the lock.
@@ -228,7 +270,7 @@ class Nodes {
         caller?.signal?.throwIfAborted();
         const newest = state.next(isRenewal ? hedgeAt - performance.now() : Infinity);
         if (isRenewal && running.size > 0) {
-          this.#prepareHedgedRenewal(newest.endpoint, running);
+          this.#prepareHedgedRenewal(newest.endpoint, running, call);
         }
         running.add(newest.start(state.ends));
         hedgeAt = request.isAtMostOnce ? Infinity : performance.now() + newest.backoff + hedgeDelay;
@@ -246,28 +288,32 @@ class Nodes {
             break;
           }
           running.delete(ended);
-          const reply = await state.evaluate(ended);
+          const reply = await state.evaluate(ended, running);
           if (reply !== undefined) {
             return reply;
           }
         }
       }
     } finally {
-      running.forEach((attempt) => attempt.cancel());
+      for (const attempt of running) {
+        attempt.cancel();
+        call.recordAbandoned(attempt);
+      }
       if (tally !== undefined) {
         tally.sends = state.sends;
         tally.isAmbiguous = state.isAmbiguous;
       }
     }
-    throw state.failure();
+    throw state.failureAtDeadline();
   }
 
   /**
    * Ensures that the next attempt of a renewal gets a new connection, and stays within the limit.
    * @param {Endpoint} endpoint
    * @param {Set<Attempt>} running
+   * @param {Call} call
    */
-  #prepareHedgedRenewal(endpoint, running) {
+  #prepareHedgedRenewal(endpoint, running, call) {
     // The fault that holds up the earlier attempts may have broken the idle connections too.
     this.#connections.discardIdle(endpoint);
 
@@ -275,6 +321,7 @@ class Nodes {
     const [, secondOldest] = running;
     if (secondOldest !== undefined && running.size >= RENEWAL_ATTEMPTS_MAX) {
       secondOldest.cancel();
+      call.record(secondOldest);
       running.delete(secondOldest);
     }
   }
@@ -293,6 +340,9 @@ class Nodes {
     let [completed, unsupported] = [0, 0];
     this.#connections.credentials.reloadIfDue();
     for (const endpoint of this.inOrder()) {
+      if (this.binding.endReason) {
+        return;
+      }
       let address = "";
       const note = (/** @type {Reply | undefined} */ reply) => {
         completed += 1;
@@ -325,17 +375,18 @@ class Nodes {
    * @param {Request} request
    * @param {number} limit
    * @param {(event: any) => void} listener Receives each `queued` event.
-   * @param {Caller & { signal: AbortSignal }} caller Is responsible for any cleanup after an abort.
+   * @param {Caller & { call: Call, signal: AbortSignal }} caller Is responsible for any cleanup after
+   *   an abort.
    * @returns {Promise<Result>}
    */
   async follow(request, limit, listener, caller) {
-    const { signal } = caller;
-    const ends = performance.now() + limit;
+    const { call, signal } = caller;
+    const ends = Math.min(performance.now() + limit, call.ends);
     if (this.#pendingIdToken) {
-      await this.#pendingIdToken.waitForToken(limit, signal);
+      await this.#pendingIdToken.waitForToken(Math.min(limit, call.left), signal);
     }
     await this.#waitForAddress(ends, caller.givenUp);
-    const state = new RetryState(this, request, false, ends, caller);
+    const state = new RetryState(this, request, false, call, ends, caller);
     const plainWait = new PlainWait();
     let hedgeDelay = timeouts.hedgeDelay;
     try {
@@ -350,9 +401,10 @@ class Nodes {
         signal.throwIfAborted();
         if (ended === undefined) {
           this.avoid(attempt);
+          call.recordAbandoned(attempt);
           break;
         }
-        const reply = await state.evaluate(ended);
+        const reply = await state.evaluate(ended, []);
         if (reply !== undefined) {
           return reply;
         }
@@ -363,7 +415,7 @@ class Nodes {
     } finally {
       plainWait.close();
     }
-    throw state.failure();
+    throw state.failureAtDeadline();
   }
 
   /**
@@ -375,18 +427,10 @@ class Nodes {
   async each(request, limit, timeout) {
     await this.#pendingIdToken?.waitForToken(limit);
     await this.#waitForAddress(performance.now() + timeout);
-    const ended = await Promise.all(this.#endpoints.map(async (endpoint) => {
-      // There is no second attempt for a name that resolves a little later than the others.
-      await waitForAddress(this.#connections.hostsOf([endpoint]), limit);
-      const state = new RetryState(this, request, false, performance.now() + limit);
-      for (;;) {
-        const attempt = this.attempt(request, endpoint, 0, false);
-        await attempt.start(state.ends).ended;
-        if (!await state.outwaitRateLimit(attempt)) {
-          return attempt;
-        }
-      }
-    }));
+    const ended = await Promise.all(this.#endpoints.map((it) => this.#sendTo(it, request, limit)));
+    if (this.binding.endReason) {
+      throw unreachable(this.binding.endReason);
+    }
     const rejected = ended.find(({ error }) =>
       error !== undefined && !(error instanceof AttemptError)
     );
@@ -395,9 +439,41 @@ class Nodes {
     }
     const replies = ended.flatMap(({ reply }) => reply === undefined ? [] : [reply.data]);
     if (replies.length === 0) {
-      throw unreachable(/** @type {AttemptError} */ (ended[0]?.error).message, limit);
+      const reasons = ended.map(({ error }) => /** @type {AttemptError} */ (error).message);
+      throw unreachable(reasons.join("; "), limit);
     }
     return replies;
+  }
+
+  /**
+   * Sends a request to one endpoint, and returns the last attempt.
+   * @param {Endpoint} endpoint
+   * @param {Request} request
+   * @param {number} limit
+   */
+  async #sendTo(endpoint, request, limit) {
+    // There is no second attempt for a name that resolves a little later than the others.
+    const hosts = this.#connections.hostsOf([endpoint]);
+    await waitForAddress(hosts, limit);
+
+    const call = this.startCall(limit);
+    const state = new RetryState(this, request, false, call, call.ends);
+    /** @type {Set<string>} The addresses that belong to another cluster. */
+    const foreign = new Set();
+    for (;;) {
+      const attempt = this.attempt(request, endpoint, 0, false);
+      await attempt.start(state.ends).ended;
+      if (attempt.wrongCluster !== undefined && !foreign.has(attempt.address)) {
+        foreign.add(attempt.address);
+        this.avoid(attempt);
+        if (hosts.some((host) => host.hasAddressBesides(foreign))) {
+          continue;
+        }
+      }
+      if (!await state.outwaitRateLimit(attempt)) {
+        return attempt;
+      }
+    }
   }
 
   /**
@@ -462,10 +538,11 @@ function firstOf(running, span, ends, isBackground) {
   });
 }
 
-/** Tracks the attempts of one call, and whether any of them may have been applied. */
+/** Tracks the attempts of one request, and whether any of them may have been applied. */
 class RetryState {
   /** @type {Attempt[]} */
   #attempts = [];
+  #call;
   #caller;
   #endpoints;
   #firstSentAt;
@@ -484,17 +561,21 @@ class RetryState {
    * @type {Map<Endpoint, string>}
    */
   #reasons = new Map();
+  /** The last rejection by another cluster. A later error of the same endpoint must not hide it. */
+  #wrongCluster = "";
 
   /**
    * @param {Nodes} nodes
    * @param {Request} request
    * @param {boolean} isBackground
+   * @param {Call} call
    * @param {number} ends
    * @param {Caller} [caller]
    */
-  constructor(nodes, request, isBackground, ends, caller = {}) {
-    /** The deadline of the call. */
+  constructor(nodes, request, isBackground, call, ends, caller = {}) {
+    /** The deadline of the request. */
     this.ends = ends;
+    this.#call = call;
     this.#caller = caller;
     this.#nodes = nodes;
     this.#request = request;
@@ -541,15 +622,25 @@ class RetryState {
   /**
    * Returns the reply of a finished attempt, or `undefined` to retry. Throws a final error.
    * @param {Attempt} ended
+   * @param {Iterable<Attempt>} running The other attempts, which have not finished.
    * @returns {Promise<Result | undefined>}
    */
-  async evaluate(ended) {
+  async evaluate(ended, running) {
     const { reply, error, endpoint } = ended;
+    if (error instanceof AttemptError && error.isLate && performance.now() >= this.ends) {
+      this.#call.recordAbandoned(ended);
+    } else {
+      this.#call.record(ended);
+    }
     if (reply !== undefined) {
       return { ...reply, firstSentAt: this.#firstSentAt, source: ended };
     }
     if (this.#isGivenUp) {
       throw this.#caller.givenUp?.reason;
+    }
+    this.#changeClusterIfReplaced(running);
+    if (this.#call.endReason) {
+      throw this.failure();
     }
     if (!(error instanceof AttemptError)) {
       if (await this.outwaitRateLimit(ended)) {
@@ -569,6 +660,10 @@ class RetryState {
     // An earlier error from this node is more informative than a timeout.
     if (!error.isLate || !this.#reasons.has(endpoint)) {
       this.#reasons.set(endpoint, error.message);
+    }
+    if (ended.wrongCluster !== undefined) {
+      this.#wrongCluster = error.message;
+      this.#caller.onWrongCluster?.(error.message);
     }
     this.#foreign = error.isForeign ? this.#foreign + 1 : 0;
     if (error instanceof CertificateRejectedError) {
@@ -590,6 +685,15 @@ class RetryState {
     return undefined;
   }
 
+  /** @param {Iterable<Attempt>} running */
+  #changeClusterIfReplaced(running) {
+    const { givenUp, signal } = this.#caller;
+    // A canceled call continues only to learn what it must release.
+    if (!givenUp?.aborted && !signal?.aborted) {
+      this.#call.changeClusterIfReplaced(running);
+    }
+  }
+
   /**
    * Sleeps if an attempt ended with a rate rejection, and returns whether to send the request again.
    * @param {Attempt} ended
@@ -607,7 +711,7 @@ class RetryState {
       return false;
     }
     const signal = this.isAmbiguous ? this.#caller.signal : this.#caller.givenUp;
-    await sleep(delay, { signal, ref: !this.#isBackground });
+    await this.#nodes.binding.unlessEnded(sleep(delay, { signal, ref: !this.#isBackground }));
     signal?.throwIfAborted();
 
     if (this.#caller.waitEnds !== undefined) {
@@ -647,18 +751,23 @@ class RetryState {
     return this.#request.method !== "GET" && this.#attempts.some((attempt) => attempt.isAmbiguous);
   }
 
+  /** Returns the error for a request whose time is up. That may change the cluster. */
+  failureAtDeadline() {
+    this.#changeClusterIfReplaced([]);
+    return this.failure();
+  }
+
   /**
-   * Returns the error for a call that got no definite response.
-   * @param {string} [why]
+   * Returns the error for a request that got no definite response.
+   * @param {string} [lastReason] Replaces the reasons of the attempts.
    */
-  failure(why = [...this.#reasons.values()].join("; ") || "no node responded") {
+  failure(lastReason) {
+    const reasons = new Set([...this.#reasons.values(), this.#wrongCluster].filter(Boolean));
+    const reason = lastReason ?? ([...reasons].join("; ") || "no node responded");
     const hint = this.#nodes.quorumHint.text;
-    why = hint ? `${hint}; ${why}` : why;
+    const why = this.#call.endReason || (hint ? `${hint}; ${reason}` : reason);
     if (this.isAmbiguous) {
-      return new UnknownOutcome(
-        `the request may or may not have been applied, because its response was lost (${why}); ` +
-          "inspect the lock before you retry",
-      );
+      return unknownOutcome(why);
     }
     return unreachable(why, clock.now() - this.#firstSentAt + clock.step);
   }
@@ -674,11 +783,19 @@ function isInconclusive(error) {
   return Number(error.problem.status) === 429 || error.problem.outcome === "unknown";
 }
 
+/** @param {string} why */
+function unknownOutcome(why) {
+  return new UnknownOutcome(
+    `the request may or may not have been applied, because its response was lost (${why}); ` +
+      "inspect the lock before you retry",
+  );
+}
+
 /**
  * @param {string} why
- * @param {number} elapsed The duration of the call in milliseconds.
+ * @param {number} [elapsed] The duration of the call in milliseconds.
  */
-function unreachable(why, elapsed) {
+function unreachable(why, elapsed = 0) {
   const exhaustion = exhaustionWithin(elapsed);
   return new Unreachable(
     exhaustion === undefined
@@ -688,4 +805,4 @@ function unreachable(why, elapsed) {
   );
 }
 
-module.exports = { isInconclusive, longer, Nodes };
+module.exports = { isInconclusive, longer, Nodes, unknownOutcome, unreachable };

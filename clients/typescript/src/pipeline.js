@@ -30,7 +30,7 @@ const UPGRADE = { method: "GET", path: "/v1/calls", expects: "" };
 function runPipelined(connections, endpoint, requests, timeout, listener, onAddress) {
   return new Promise((resolve, reject) => {
     const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
-    const sent = connections.send(endpoint, UPGRADE, how);
+    const { sent, admit } = connections.send(endpoint, UPGRADE, how);
     const startWatchdog = (/** @type {{ destroy(error: Error): void }} */ stream) => {
       const late = () => stream.destroy(new Error("timed out waiting for a response"));
       return startTimer(timeout, late, { isBackground: true });
@@ -42,11 +42,29 @@ function runPipelined(connections, endpoint, requests, timeout, listener, onAddr
       error === undefined ? resolve() : reject(error);
     };
     sent.on("error", end);
-    sent.on("response", ({ statusCode = 0 }) => {
+    const isAdmitted = (/** @type {import("node:http").IncomingMessage} */ response) => {
+      try {
+        // The body is not read. After any 421, the caller tries the next node.
+        admit(response, response.statusCode === 421 ? "wrong-cluster" : undefined);
+        return true;
+      } catch (error) {
+        end(/** @type {Error} */ (error));
+        return false;
+      }
+    };
+    sent.on("response", (response) => {
+      if (!isAdmitted(response)) {
+        return;
+      }
+      const { statusCode = 0 } = response;
       const isForeign = statusCode < 500 && ![401, 403, 429].includes(statusCode);
       end(new AttemptError(`${endpoint.text} does not support pipelining`, { isForeign }));
     });
-    sent.on("upgrade", (_response, socket, head) => {
+    sent.on("upgrade", (response, socket, head) => {
+      if (!isAdmitted(response)) {
+        socket.destroy();
+        return;
+      }
       const sentAt = clock.now();
       const replies = new PipelineParser();
       let count = 0;

@@ -106,6 +106,8 @@ class HeldLeases {
 
   /** The message of the last renewal, if the cluster rejected it. */
   #lastRejection = "";
+  /** The last rejection by another cluster since a renewal succeeded. */
+  #wrongCluster = "";
 
   /** Whether the grant was handed to the program. From then on, a loss is final. */
   #isDelivered = false;
@@ -170,12 +172,19 @@ class HeldLeases {
     return this.state === "held" ? this.#left() : 0;
   }
 
-  /** Reports a loss if the deadline has passed. */
+  /** Reports a loss if the cluster was replaced, or the deadline has passed. */
   #check() {
-    if (this.#state === "held" && this.#left() <= 0) {
+    if (this.#state !== "held") {
+      return;
+    }
+    const { endReason } = this.nodes.binding;
+    if (endReason) {
+      this.#lose(endReason);
+    } else if (this.#left() <= 0) {
       const cause = exhaustionWithin(this.#ttl) ??
         (this.#lastRejection || this.nodes.quorumHint.text);
-      const why = `no renewal was acknowledged in time${cause && ` (${cause})`}`;
+      const causes = [cause, this.#wrongCluster].filter(Boolean).join("; ");
+      const why = `no renewal was acknowledged in time${causes && ` (${causes})`}`;
       this.#lose(this.#isCapped ? "it reached its maximum hold time (maxHold)" : why);
     }
   }
@@ -184,12 +193,22 @@ class HeldLeases {
     return Math.min(...this.leases.map((lease) => lease.until)) - clock.now();
   }
 
-  /** Renews immediately if part of the TTL has already elapsed, as it has after a wait. */
-  async confirm() {
+  /**
+   * Renews immediately if part of the TTL has already elapsed, as it has after a wait.
+   * @param {{ left: number }} call The acquire, whose deadline also limits the renewals.
+   */
+  async confirm(call) {
     const whole = heldUntil(0, this.#ttl);
-    for (const part of FRESH_FRACTIONS) {
-      if (this.#left() < whole * part) {
-        await this.#renewAll(this.#ttl);
+    try {
+      for (const part of FRESH_FRACTIONS) {
+        if (this.#left() < whole * part) {
+          await this.#renewAll(Math.min(this.#ttl, call.left));
+        }
+      }
+    } catch (error) {
+      // The deadline of the acquire has ended the renewal, but the grant itself is still good.
+      if (!isTransient(error) || this.state !== "held") {
+        throw error;
       }
     }
   }
@@ -319,6 +338,7 @@ class HeldLeases {
       this.#isCapped = remaining_ms < this.#ttl * 0.9;
     }
     this.#lastRejection = "";
+    this.#wrongCluster = "";
     lease.until = Math.max(lease.until, until);
   }
 
@@ -331,8 +351,11 @@ class HeldLeases {
     const isBackground = this.#isDelivered;
     const purpose = this.#isDelivered ? "renewal" : "confirmation";
     const { signal } = this.#stopRenewals;
+    const onWrongCluster = (/** @type {string} */ reason) => {
+      this.#wrongCluster = reason;
+    };
     /** @type {Parameters<Nodes["send"]>[2]} */
-    const how = { hedgeDelay, isBackground, purpose, caller: { signal } };
+    const how = { hedgeDelay, isBackground, purpose, caller: { signal, onWrongCluster } };
     const ends = clock.now() + limit;
     for (;;) {
       try {
@@ -341,22 +364,33 @@ class HeldLeases {
         this.extend(lease, data, sentAt);
         return;
       } catch (error) {
-        // Other rejections may clear before the deadline, for example a rate limit or an access
-        // token that is about to be rotated.
-        const isRejection = error instanceof Refused && !FINAL.includes(error.type);
-        const mayPass = error instanceof UnknownOutcome || error instanceof Unreachable ||
-          isRejection;
-        if (isRejection) {
+        if (!isTransient(error)) {
+          throw error;
+        }
+        if (error instanceof Refused) {
           this.#lastRejection = error.message;
         }
-        if (!mayPass || clock.now() >= ends || signal.aborted) {
+        if (clock.now() >= ends || signal.aborted || this.nodes.binding.endReason) {
           throw error;
         }
         this.#warn(`renewal of lock \`${lease.name}\` failed, retrying: ${error.message}`);
-        await sleep(hedgeDelay, { signal, ref: !isBackground });
+        await sleep(Math.min(hedgeDelay, ends - clock.now()), { signal, ref: !isBackground });
       }
     }
   }
+}
+
+/**
+ * Returns whether a later renewal may succeed. A rejection may clear too, for example a rate limit,
+ * or that of an access token which is about to be rotated.
+ * @param {unknown} error
+ * @returns {error is Error}
+ */
+function isTransient(error) {
+  if (error instanceof Refused) {
+    return !FINAL.includes(error.type);
+  }
+  return error instanceof UnknownOutcome || error instanceof Unreachable;
 }
 
 /**

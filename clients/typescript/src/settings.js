@@ -8,6 +8,7 @@
 const { readFileSync } = require("./builtins.js").fs;
 const { BlockList, isIP } = require("./builtins.js").net;
 
+const { CLUSTER_ID } = require("./binding.js");
 const { SettingsError } = require("./errors.js");
 const { findJwts } = require("./jwt.js");
 const { MARKER, secureContext } = require("./pem.js");
@@ -58,6 +59,7 @@ const TEST_SETUP = Symbol("oarlock test setup");
 /**
  * @typedef {object} Source The inputs of `Settings`. The files may change while a program runs.
  * @property {readonly Endpoint[]} endpoints
+ * @property {string | undefined} cluster The cluster ID, if the user has specified it.
  * @property {string} token A string that contains the access token. Ignored with `tokenFile`.
  * @property {string} tokenName The option, variable or file that supplied the token.
  * @property {string | undefined} tokenFile
@@ -156,6 +158,7 @@ function readSettings(options, variables) {
   }
   const source = {
     endpoints: [...new Map(texts.map(endpoint).map((one) => [one.text, one])).values()],
+    cluster: clusterId(options, variables),
     ...tokens,
     idToken: audience === undefined ? undefined : idTokenRequest(audience, variables),
     ca,
@@ -214,7 +217,7 @@ function chosen(option, name, variable) {
     return clean(variable ?? "") || undefined;
   }
   if (typeof option !== "string") {
-    const content = name === "audience" ? "" : ": a file path or inline PEM";
+    const content = ["ca", "cert", "key"].includes(name) ? ": a file path or inline PEM" : "";
     throw new TypeError(`${name} must be a string${content}`);
   }
   const text = clean(option);
@@ -222,6 +225,23 @@ function chosen(option, name, variable) {
     throw new SettingsError(`${name} is empty; omit it to use OARLOCK_${name.toUpperCase()}`);
   }
   return text;
+}
+
+/**
+ * @param {ClientOptions} options
+ * @param {Variables} variables
+ */
+function clusterId({ cluster, endpoints }, variables) {
+  // The variable describes the endpoints of the environment. Those in code may be another cluster.
+  const variable = endpoints === undefined ? variables.OARLOCK_CLUSTER : undefined;
+  const id = chosen(cluster, "cluster", variable);
+  if (id !== undefined && !CLUSTER_ID.test(id)) {
+    throw new SettingsError(
+      `${cluster === undefined ? "OARLOCK_CLUSTER" : "cluster"} must be a cluster ID of 32 ` +
+        "hexadecimal digits; `oarlock status` prints it",
+    );
+  }
+  return id?.toLowerCase();
 }
 
 /** @param {string | Iterable<string>} given */

@@ -5,10 +5,11 @@
 const { budget } = require("./budget.js");
 const { clearTimeout, performance, setTimeout } = require("./builtins.js");
 const { LockHeld, Refused, rejectionError, UnknownOutcome, Unreachable } = require("./errors.js");
-const { isInconclusive } = require("./nodes.js");
+const { isInconclusive, unknownOutcome, unreachable } = require("./nodes.js");
 const { newRequestId } = require("./requests.js");
 
 /** @typedef {import("./budget.js").Ticket} Ticket */
+/** @typedef {import("./call.js").Call} Call */
 /** @typedef {import("./nodes.js").Caller} Caller */
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./nodes.js").Result} Result */
@@ -16,6 +17,7 @@ const { newRequestId } = require("./requests.js");
 
 /**
  * @typedef {object} Wait
+ * @property {Call} call
  * @property {string[]} locks
  * @property {number} ends The `performance.now()` at which the wait times out.
  * @property {number} timeout The client's timeout.
@@ -56,7 +58,8 @@ async function tryAcquire(nodes, request, timeout, caller, hasCopies = false) {
       caller.givenUp?.throwIfAborted();
     }
     const { lock } = error.problem;
-    return await nodes.send(withFields(request, { wait_ms: 1 }), timeout).catch((failure) => {
+    const final = withFields(request, { wait_ms: 1 });
+    return await nodes.send(final, timeout, { caller: { call: caller.call } }).catch((failure) => {
       throw failure instanceof Refused && !isInconclusive(failure) ? error : new UnknownOutcome(
         `lock \`${lock}\` was held, but an unresponsive node may still apply the ` +
           `acquire; inspect the lock before you retry (${failure.message})`,
@@ -86,12 +89,16 @@ async function waitForGrant(nodes, request, wait) {
       request = withFields(local.request, { wait_ms: Math.min(left, Number(wait_ms)) });
     }
     const limit = Math.max(wait.ends - performance.now(), 0) + wait.timeout;
-    const caller = { waitEnds: wait.ends, givenUp: wait.localSignal, signal: wait.signal };
+    const { call, ends: waitEnds, localSignal: givenUp, signal } = wait;
+    const caller = { call, waitEnds, givenUp, signal };
     reply ??= await (wait.follow?.() ?? nodes.follow(request, limit, wait.listener, caller));
     return reply;
   } catch (error) {
     // `Unreachable` promises that nothing was applied, which must also be true of the local tries.
-    throw error instanceof Unreachable ? local?.unknownOutcome ?? error : error;
+    if (error instanceof Unreachable && local?.unknownOutcome !== undefined) {
+      throw wait.call.endReason ? unknownOutcome(wait.call.endReason) : local.unknownOutcome;
+    }
+    throw error;
   } finally {
     if (reply === undefined) {
       budget.leave(ticket, false);
@@ -166,12 +173,15 @@ class LocalWait {
 
   /** Returns the grant of a try, or `undefined` once the ticket has a connection. */
   async run() {
-    const { ends, timeout, localSignal } = this.#wait;
+    const { call, ends, timeout, localSignal } = this.#wait;
     const ticket = this.#ticket;
     // A short wait must not fail for a free lock that an acquire without a wait would get.
-    const firstTryEnds = Math.max(ends, performance.now() + timeout);
+    const firstTryEnds = Math.min(Math.max(ends, performance.now() + timeout), call.ends);
     for (;;) {
       localSignal.throwIfAborted();
+      if (call.endReason) {
+        throw unreachable(call.endReason);
+      }
       const left = (budget.isUntried(ticket) ? firstTryEnds : ends) - performance.now();
       if (ticket.hasConnection) {
         budget.endTurn(ticket);
@@ -194,8 +204,8 @@ class LocalWait {
     const { queue, options, turn } = this.#ticket;
     try {
       const request = withFields(this.request, { wait_ms: undefined, grace_ms: undefined });
-      const { ends, timeout, localSignal } = this.#wait;
-      const caller = { waitEnds: ends, givenUp: localSignal };
+      const { call, ends, timeout, localSignal } = this.#wait;
+      const caller = { call, waitEnds: ends, givenUp: localSignal };
       return await tryAcquire(this.#nodes, request, timeout, caller, !!this.unknownOutcome);
     } catch (error) {
       if (isWorthWaiting(error)) {
@@ -217,7 +227,8 @@ class LocalWait {
   }
 
   /**
-   * Sleeps until the ticket changes, the wait is aborted, or `span` milliseconds have passed.
+   * Sleeps until the ticket or the cluster changes, the wait is aborted, or `span` milliseconds have
+   * passed.
    * @param {number} span
    * @returns {Promise<void>}
    */
@@ -226,11 +237,13 @@ class LocalWait {
     return new Promise((resolve) => {
       const wake = () => {
         clearTimeout(timer);
+        removeListener();
         localSignal.removeEventListener("abort", wake);
         resolve();
       };
       const timer = setTimeout(wake, Math.min(span, SLEEP_MAX));
       localSignal.addEventListener("abort", wake);
+      const removeListener = this.#nodes.binding.onEnd(wake);
       this.#ticket.wake = wake;
     });
   }

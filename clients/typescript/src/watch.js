@@ -101,6 +101,8 @@ async function* follow(nodes, spec, timeout) {
       cursor.next = isResumed ? cursor.next : undefined;
       const stop = () => response.destroy();
       signal?.addEventListener("abort", stop);
+      // The attempt to reopen the stream then fails with the reason.
+      const removeListener = nodes.binding.onEnd(stop);
       try {
         yield hasGap ? { type: "gap" } : undefined;
         for await (const event of eventsOf(response, cursor)) {
@@ -111,6 +113,7 @@ async function* follow(nodes, spec, timeout) {
         }
       } finally {
         signal?.removeEventListener("abort", stop);
+        removeListener();
         stop();
       }
       signal?.throwIfAborted();

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { Client, LockLost, UnknownOutcome } from "../src/index.mjs";
-import { HANG, lease, problem, start, withEscalation } from "./mock-node.js";
+import { eventually, HANG, lease, problem, start, withEscalation } from "./mock-node.js";
 
 /** Grants and renews leases with this many milliseconds left. */
 function grant({ path }, remaining) {
@@ -59,7 +59,7 @@ for (const [name, call] of Object.entries(CALLS)) {
   });
 
   test(`${name} fails with an unknown outcome if every grant is lost`, async (t) => {
-    await withEscalation([0.3, 3, 30], async (timeout) => {
+    await withEscalation([0.6, 3, 30], async (timeout) => {
       const node = await start(t, (received) => grant(received, 0));
       const client = new Client({ endpoints: node.endpoint, timeout });
       await assert.rejects(call(client, () => assert.fail("the work ran")), (error) => {
@@ -86,6 +86,44 @@ test("grant is retried if its first renewal hangs or finds it expired", async (t
   await nextTurn();
   assert.deepEqual(warnings, []);
 });
+
+/** Bounds a test in which a call would otherwise wait for a TTL or a timeout of an hour. */
+const BOUNDED = { timeout: 120_000 };
+
+for (const renewal of [HANG, problem("quota-exceeded", 429)]) {
+  const fault = renewal === HANG ? "hangs" : "is rejected";
+  test(`held grant is returned at the deadline if its renewal ${fault}`, BOUNDED, async (t) => {
+    await withEscalation([0.3, 3, 30], async (timeout) => {
+      const node = await start(t, (received) => {
+        return received.path.endsWith("/renew") ? renewal : grant(received, 3_000_000);
+      });
+      const client = new Client({ endpoints: node.endpoint, timeout });
+      await client.lock("a", { ttl: "1h" }, (lock) => assert.equal(lock.lost, false));
+      assert.equal(acquires(node).length, 1);
+      assert.ok(node.requests("POST", "renew").length > 0);
+    });
+  });
+}
+
+for (const stage of ["acquire", "release"]) {
+  test(`${stage} after a late grant gets only the rest of the deadline`, async (t) => {
+    await withEscalation([1, 5, 30], async (timeout) => {
+      const began = performance.now();
+      const node = await start(t, async (received) => {
+        if (node.received.length === 1) {
+          await eventually("half the time is up", () => performance.now() > began + timeout * 500);
+        }
+        const hangs = stage === "release"
+          ? received.method === "DELETE"
+          : acquires(node).length > 1;
+        return hangs ? HANG : grant(received, 0);
+      });
+      const acquiring = new Client({ endpoints: node.endpoint, timeout }).acquire("a");
+      await assert.rejects(acquiring, { code: "unknown-outcome", message: /no work has started/ });
+      assert.ok(performance.now() - began < timeout * 1_400);
+    });
+  });
+}
 
 test("grant that was released by its holder name is not retried", async (t) => {
   const node = await lateOnce(t, () => problem("lease-gone", 410, { how: "released" }));
@@ -121,7 +159,7 @@ test("named holder tries again without releasing a lost grant", async (t) => {
 
 for (const wait of [0, 0.001]) {
   test(`named holder with wait ${wait} treats an expired grant as late`, async (t) => {
-    await withEscalation([0.3, 3, 30], async (timeout) => {
+    await withEscalation([0.6, 3, 30], async (timeout) => {
       const node = await start(t, () => problem("lease-gone", 410, { how: "expired" }));
       const holder = new Client({ endpoints: node.endpoint, timeout }).holder("b");
       await assert.rejects(holder.acquire("a", { ttl: 30, wait }), {

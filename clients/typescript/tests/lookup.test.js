@@ -84,6 +84,21 @@ for (const fault of [hang, fail]) {
   });
 }
 
+test("name that no longer exists loses its addresses", async (t) => {
+  await withEscalation([0.3, 3, 30], async (timeout) => {
+    const node = await start(t, serveAll);
+    let resolve = () => LOOPBACK;
+    mockDns(t, () => resolve());
+    const client = new Client({ endpoints: endpointOf(node), timeout });
+    await client.status();
+
+    resolve = () => Promise.reject(Object.assign(new Error("ENOTFOUND"), { code: "ENOTFOUND" }));
+    await eventually("the address is gone", () => client.status().then(() => false, () => true));
+    resolve = fail;
+    await assert.rejects(client.status(), /the DNS lookup of nodes.test failed/);
+  });
+});
+
 test("new connection looks up the endpoints that have no address", async (t) => {
   const [first, second] = [await start(t), await start(t)];
   let resolve = fail;

@@ -117,7 +117,8 @@ export async function start(test, handler = healthy, { host, port, secure } = {}
     node.received.push(received);
     const reply = await node.handler(received);
     if (reply.status !== undefined) {
-      response.writeHead(reply.status, { "Content-Type": reply.type ?? "application/json" });
+      const type = reply.type ?? "application/json";
+      response.writeHead(reply.status, { "Content-Type": type, ...reply.headers });
       response.write(typeof reply.body === "string" ? reply.body : JSON.stringify(reply.body));
     }
     if (reply.then === "cut") {

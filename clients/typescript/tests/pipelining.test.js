@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { timeouts } from "../src/attempt.js";
+import { ClusterBinding } from "../src/binding.js";
 import { clock } from "../src/clock.js";
 import { HEDGE_DELAY, HeldLeases, heldUntil } from "../src/renewal.js";
 import { Client } from "../src/index.mjs";
@@ -95,7 +96,7 @@ test("concurrent renewals are pipelined", async (t) => {
 });
 
 test("locks with equal TTL share few renewal times", () => {
-  const nodes = { scheduler: { checkWithin() {} } };
+  const nodes = { binding: new ClusterBinding(), scheduler: { checkWithin() {} } };
   const moments = Array.from({ length: 300 }, () => {
     const held = { name: "a", id: "1e", token: 7, until: heldUntil(clock.now(), TTL * 1_000) };
     const holding = new HeldLeases(nodes, [held], { ttl: TTL * 1_000, identity: {} });
@@ -113,7 +114,8 @@ test("batch waits a tenth of the TTL for a response", async () => {
   });
   const holdings = Array.from({ length: 5 }, () => {
     const held = { name: "a", id: "1e", token: 7, until: Infinity };
-    const holding = new HeldLeases({ scheduler }, [held], { ttl: 20_000, identity: {} });
+    const nodes = { binding: new ClusterBinding(), scheduler };
+    const holding = new HeldLeases(nodes, [held], { ttl: 20_000, identity: {} });
     holding.due = 0;
     scheduler.keepAlive(holding);
     return holding;

@@ -57,6 +57,21 @@ test("endpoints are parsed leniently", () => {
   assert.throws(() => read({ endpoints: [7400] }), TypeError);
 });
 
+test("OARLOCK_CLUSTER applies only to the endpoints of the environment", () => {
+  const [first, second] = ["ab".repeat(16), "cd".repeat(16)];
+  const idOf = (options, variables) => read(options, variables).source.cluster;
+  assert.equal(idOf({}, { CLUSTER: `\ufeff"${first.toUpperCase()}"\r\n` }), first);
+  assert.equal(idOf({}, { CLUSTER: first, ENDPOINTS: "a:1" }), first);
+  assert.equal(idOf({}, { CLUSTER: " " }), undefined);
+  assert.equal(idOf({ endpoints: "a:1" }, { CLUSTER: first }), undefined);
+  assert.equal(idOf({ cluster: second }, { CLUSTER: first }), second);
+  for (const id of ["production", first.slice(1), `${first}0`]) {
+    const name = "SettingsError";
+    assert.throws(() => idOf({}, { CLUSTER: id }), { name, message: /^OARLOCK_CLUSTER must/ });
+    assert.throws(() => idOf({ cluster: id }), { name, message: /^cluster must/ });
+  }
+});
+
 test("empty variable is treated as unset", () => {
   const names = ["ENDPOINTS", "ACCESS_TOKEN", "TOKEN_FILE", "CA", "CERT", "KEY", "INSECURE"];
   for (const empty of ["", " ", "\r\n", '""', "\ufeff"]) {
