@@ -1,6 +1,7 @@
 """A group of nodes, its credentials, and the CLI."""
 
 import contextlib
+import shutil
 import ssl
 import subprocess
 import sys
@@ -114,6 +115,20 @@ class Cluster:
             node.start("--new-cluster")
         self.wait_until_ready()
 
+    def start_from_backup(self, source: "Cluster", *flags: str) -> None:
+        """Restores a new backup of `source` with these flags, and waits until all nodes are ready."""
+        backup = self.directory / "source.backup"
+        source.oarlock("backup", backup)
+        _run(self.program, "restore", backup, "--config", self.nodes[0].write_config(), *flags)
+        self.heal()
+
+    def start_empty(self) -> None:
+        """Kills the nodes, deletes their data, and bootstraps a new cluster at the same addresses."""
+        self.kill()
+        for node in self.nodes:
+            shutil.rmtree(node.data_dir)
+        self.start()
+
     def kill(self) -> None:
         """Kills all nodes. `heal` restarts them."""
         for node in self.nodes:
@@ -172,6 +187,10 @@ class Cluster:
 
         response: dict[str, Any] = eventually(f"a node serves {path}", try_nodes)
         return response
+
+    def cluster_id(self) -> str:
+        """Returns the cluster ID, as 32 hexadecimal digits."""
+        return str(self.get("/v1/cluster")["cluster_id"])
 
     def leader(self) -> Node:
         """Waits until a node reports a leader that is running, and returns that leader."""

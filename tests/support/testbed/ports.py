@@ -11,27 +11,29 @@ HOST = "127.0.0.1"
 PORTS = range(61_000, 65_536)
 
 
-def reserve_port(cleanup: ExitStack | AsyncExitStack) -> int:
-    """Returns a free port, which stays reserved until `cleanup` is closed.
+def reserve_port(cleanup: ExitStack | AsyncExitStack, count: int = 1, port_max: int = PORTS[-1]) -> int:
+    """Returns the first of `count` consecutive free ports, which stay reserved until `cleanup` is closed.
 
     A port also looks free before its server has started, and while that server restarts. The
     reservation is therefore a second socket, in Linux's abstract namespace and named after the port.
     Only one process can bind that name, and the kernel releases it if the process dies.
     """
     # A test may have seeded the global generator, and concurrent runs would then try the same ports.
-    for port in random.Random().sample(PORTS, len(PORTS)):
-        reservation = socket.socket(socket.AF_UNIX)
-        try:
-            reservation.bind(f"\0oarlock-test-port-{port}")
-            _probe(port)
-        except OSError:
-            reservation.close()
-            continue
+    first_ports = range(PORTS.start, port_max - count + 2)
+    for first_port in random.Random().sample(first_ports, len(first_ports)):
+        with ExitStack() as reservations:
+            try:
+                for port in range(first_port, first_port + count):
+                    reservation = reservations.enter_context(socket.socket(socket.AF_UNIX))
+                    reservation.bind(f"\0oarlock-test-port-{port}")
+                    _probe(port)
+            except OSError:
+                continue
 
-        cleanup.callback(reservation.close)
-        return port
+            cleanup.enter_context(reservations.pop_all())
+            return first_port
 
-    raise RuntimeError(f"no port from {PORTS[0]} to {PORTS[-1]} is free on {HOST}")
+    raise RuntimeError(f"no port from {PORTS[0]} to {port_max} is free on {HOST}")
 
 
 def _probe(port: int) -> None:

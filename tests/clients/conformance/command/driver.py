@@ -14,6 +14,8 @@ from pathlib import Path
 
 OARLOCK = os.environ["OARLOCK_BIN"]
 HELD = [sys.executable, "-IS", str(Path(__file__).with_name("held.py"))]
+#: The options of every command.
+OPTIONS = ["--output", "json", "--timeout", f"{float(os.environ.get('OARLOCK_DRIVER_TIMEOUT', '15')) * 1000:.0f}ms"]
 #: The exit code of `oarlock run` after it has lost its lock.
 LOST = 79
 #: The error kinds of the line protocol for problem types that have a different name.
@@ -52,7 +54,7 @@ class Hold:
     def __init__(self, label: str, names: str, options: list[str]) -> None:
         self._label = label
         self._is_held = self._is_released = False
-        command = [OARLOCK, "run", *names.split(","), *parse_options(options), "--output", "json"]
+        command = [OARLOCK, "run", *names.split(","), *parse_options(options), *OPTIONS]
         self._process = subprocess.Popen(
             [*command, "--", *HELD],
             stdin=subprocess.PIPE,
@@ -81,20 +83,21 @@ class Hold:
                     events["ended"] = at
                 case ["lost", at]:
                     events["lost"] = at
-                    emit(self._label, "lost", at, "the command was asked to end")
                 case ["ended", at]:
                     events["ended"] = at
                 case _:
                     rest.append(line)
         at, code = now(), self._process.wait()
         self._reading.join()
+        message = "".join(rest + self._errors).split()
         if "held" not in events:
             kind = "ended" if self._is_released else error_kind(code, "".join(rest))
-            emit(self._label, "refused", kind, at, *"".join(rest + self._errors).split())
+            emit(self._label, "refused", kind, at, *message)
         elif "ended" in events:
             emit(self._label, "gone" if code == LOST else "released", events["ended"])
-        elif "lost" not in events:
-            emit(self._label, "lost", at, " ".join("".join(self._errors).split()) or "it was killed")
+        else:
+            # The reason is complete only now, but the work stopped when the child process did.
+            emit(self._label, "lost", events.get("lost", at), f"exit code {code}:", *message)
 
     def release(self) -> None:
         """Stops the child process, or cancels the wait for its lock."""
@@ -127,7 +130,7 @@ def parse_options(options: list[str]) -> list[str]:
 
 def inspect(label: str, name: str) -> None:
     """Reports the holders of a lock."""
-    command = [OARLOCK, "inspect", name, "--output", "json"]
+    command = [OARLOCK, "inspect", name, *OPTIONS]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         emit(label, "refused", error_kind(done.returncode, done.stdout), now())

@@ -13,7 +13,10 @@ considered themselves holders of one lock at the same time.
     client.py         a driver process and its events
     checker.py        mutual exclusion and token order
     secure_cluster.py a cluster with TLS and access tokens
+    dev_cluster.py    `oarlock dev`, in place of a cluster
     fake_cluster.py   the in-memory fake of a library, in place of a cluster
     mock_server.py    a node or a token service with scripted responses
+    name_server.py    DNS records and faults
+    workload.py       a holder and a waiter, which a scenario observes during a fault
     proxy.py          network faults between a client and a node
 """

@@ -152,6 +152,12 @@ class Lock:
             if event.kind in ("lost", "refused") and self.release_requested_at is None:
                 raise self._unexpected(event, ["held"])
 
+    def expect_text(self, event: Event, *texts: str) -> None:
+        """Raises unless the message of an event has these texts. On a slow host, it may report a timeout instead."""
+        for text in texts:
+            if text not in str(event):
+                raise TimingError(f"{self}: reported `{event}`, which lacks `{text}`")
+
     async def waiting(self) -> None:
         """Waits until the driver reports that the request is queued."""
         event = await self.events.next()

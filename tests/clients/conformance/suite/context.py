@@ -9,17 +9,19 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote
 
-from testbed import Cluster, RejectedError, eventually_async, in_thread
+from testbed import ONE_THREAD, Cluster, RejectedError, eventually_async, in_thread, reserve_port
 
 from .client import Client, Lock
 from .drivers import Driver
 from .failure import ConformanceError, TimingError
 from .mock_server import Handler, MockServer, healthy, run_mock_server
-from .name_server import NameServer, run_name_server
+from .name_server import HOST_NAMES, NameServer, run_name_server
 from .proxy import Proxy
+
+C = TypeVar("C", bound=Cluster)
 
 #: A TTL in seconds that outlasts a scenario, so that a missing release is not hidden by an expiry.
 LONG = 180.0
@@ -69,12 +71,17 @@ class Context:
     """The state of one scenario for one driver."""
 
     def __init__(self, driver: Driver, cluster: Cluster, barrier: FaultBarrier, seed: str, ttl: float) -> None:
+        #: A scenario that restores the cluster replaces it.
         self.cluster = cluster
         #: The TTL for locks that the scenario loses or renews under faults.
         self.ttl = ttl
+        #: The client's timeout for scenarios that must outlast it, in seconds.
+        self.timeout = ttl / 2
         #: Has the same seed for all drivers, because they share the faults.
         self.random = Random(seed)
         self.clients: list[Client] = []
+        #: The end of the nodes' logs, from before `clean_up` removed a private cluster.
+        self.node_logs = ""
         #: False for the driver of the CLI.
         self.is_library = driver.is_library
         self._driver = driver
@@ -86,6 +93,11 @@ class Context:
         prefix.
         """
         return await self._start_client({**variables, "ENDPOINTS": endpoints or self.cluster.endpoints}, ())
+
+    async def impatient_client(self, endpoints: str, name_server: NameServer | None = None, **variables: str) -> Client:
+        """Starts a client with the short timeout `self.timeout`."""
+        variables |= {"ENDPOINTS": endpoints, "DRIVER_TIMEOUT": f"{self.timeout:g}"}
+        return await self._start_client(variables, name_server.launcher if name_server else ())
 
     async def limited_client(self, descriptors: int) -> Client:
         """Starts a client that cannot open more than this many files."""
@@ -112,6 +124,31 @@ class Context:
         client = await Client.start(self._driver, f"{self._driver.name} {letter}", named, launcher)
         self.clients.append(client)
         return client
+
+    def own(self, cluster: C) -> C:
+        """Returns the cluster, and closes it at the end of the scenario."""
+        self._servers.push_async_callback(in_thread, cluster.close)
+        return cluster
+
+    def prepare_cluster(self) -> Cluster:
+        """Returns a cluster of one node that only this scenario uses. It has not started yet."""
+        cluster = self.own(Cluster(ONE_THREAD | {"api_names": list(HOST_NAMES)}, size=1))
+        # A restored node exits if it finds its source at the peer address. Nothing listens at this
+        # one, so a scenario can switch between the two clusters without an outage.
+        cluster.nodes[0].advertised_peer_port = reserve_port(cluster.cleanup)
+        return cluster
+
+    async def start_cluster(self) -> Cluster:
+        """Starts a cluster of one node that only this scenario uses."""
+        cluster = self.prepare_cluster()
+        await in_thread(cluster.start)
+        return cluster
+
+    async def restore_cluster(self, *flags: str) -> Cluster:
+        """Starts a cluster from a new backup of `self.cluster`, which keeps running."""
+        cluster = self.prepare_cluster()
+        await in_thread(cluster.start_from_backup, self.cluster, *flags)
+        return cluster
 
     async def proxy(self, port: int, host: str = "127.0.0.1", own_port: int = 0) -> tuple[Proxy, str]:
         """Starts a proxy in front of a port, and returns it with its endpoint."""
@@ -201,6 +238,7 @@ class Context:
 
     async def clean_up(self) -> None:
         """Stops all processes and servers of this context, and unblocks the other drivers."""
+        self.node_logs = self.cluster.log_tails()
         await self._barrier.leave()
         for client in self.clients:
             await client.clean_up()
@@ -233,6 +271,8 @@ class Scenario:
 SHARED, SECURE = "shared", "certified"
 #: No cluster. The scenario starts mock nodes, and checks the requests that a library sends to them.
 MOCK = "mock"
+#: A cluster of one node for each scenario and driver, which the scenario may change or replace.
+PRIVATE = "private"
 #: The languages whose drivers implement the optional part of the line protocol, such as `call`.
 WITH_CALLS = ("python", "go", "typescript")
 

@@ -57,13 +57,16 @@ class Response:
     closes: bool = False
     #: Whether an event stream has its last chunk, after which the client can reuse the connection.
     ends_stream: bool = False
+    #: Further header lines, such as `Location: /login`.
+    headers: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         """Returns the bytes to send. An event stream stays open, unless `ends_stream` is set."""
         if not self.status:
             return b""
         body = (self.body if isinstance(self.body, str) else json.dumps(self.body)).encode()
-        head = f"HTTP/1.1 {self.status} Scripted\r\nContent-Type: {self.content_type}\r\n".encode()
+        lines = [f"HTTP/1.1 {self.status} Scripted", f"Content-Type: {self.content_type}", *self.headers]
+        head = "".join(f"{line}\r\n" for line in lines).encode()
         if self.content_type == STREAM:
             last_chunk = b"0\r\n\r\n" if self.ends_stream else b""
             return head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n%s" % (len(body), body, last_chunk)

@@ -21,16 +21,16 @@ from testbed import in_thread
 
 from .failure import UnsupportedHostError
 
-#: The host names of the endpoints. The server resolves every name to 127.0.0.1.
+#: The host names of the endpoints.
 HOST_NAMES = ("node1.locks.test", "node2.locks.test")
 
-#: The header flags of a successful response, and of SERVFAIL.
-NO_ERROR, SERVER_FAILURE = 0x8180, 0x8182
+#: The header flags of a successful response, of SERVFAIL, and of NXDOMAIN.
+NO_ERROR, SERVER_FAILURE, NO_SUCH_NAME = 0x8180, 0x8182, 0x8183
 HEADER_BYTES = 12
 #: The type and class at the end of a query for an IPv4 address.
 IPV4_QUERY = struct.pack(">HH", 1, 1)
-#: A pointer to the queried name, the type and class, a TTL of 0 s, and the 4 bytes of the address.
-LOOPBACK_RECORD = b"\xc0\x0c" + IPV4_QUERY + struct.pack(">IH4B", 0, 4, 127, 0, 0, 1)
+#: A pointer to the queried name, the type and class, a TTL of 0 s, and the length of the address.
+RECORD_HEAD = b"\xc0\x0c" + IPV4_QUERY + struct.pack(">IH", 0, 4)
 
 #: Mounts the files in the directory `$0` over those in /etc, and executes the other arguments.
 MOUNT_SCRIPT = 'for file in "$0"/*; do mount --bind "$file" "/etc/${file##*/}" || exit; done; exec "$@"'
@@ -40,6 +40,8 @@ class NameServer:
     """Responds to DNS queries, with the faults that a scenario sets."""
 
     def __init__(self, listener: socket.socket, directory: Path) -> None:
+        #: The IPv4 addresses of every name. Without any, the response is "no such name".
+        self.addresses = ["127.0.0.1"]
         #: The delay of each response, in seconds.
         self.delay = 0.0
         #: The prefix of a command line that makes the command use this server.
@@ -76,8 +78,9 @@ class NameServer:
         # The question is a name that ends with a zero byte, followed by its type and class.
         name_end = query.index(0, HEADER_BYTES) + 1
         question = query[HEADER_BYTES : name_end + len(IPV4_QUERY)]
-        records = [LOOPBACK_RECORD] if question.endswith(IPV4_QUERY) and not self._is_failing else []
-        flags = SERVER_FAILURE if self._is_failing else NO_ERROR
+        flags = SERVER_FAILURE if self._is_failing else NO_ERROR if self.addresses else NO_SUCH_NAME
+        addresses = self.addresses if flags == NO_ERROR and question.endswith(IPV4_QUERY) else []
+        records = [RECORD_HEAD + socket.inet_aton(address) for address in addresses]
         header = query[:2] + struct.pack(">5H", flags, 1, len(records), 0, 0)
         self._listener.sendto(b"".join([header, question, *records]), sender)
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
+from collections.abc import Callable
+from dataclasses import replace
+
+from .mock_server import Response, problem
 
 #: The first bytes of an acquire request.
 ACQUIRE = b"POST /v1/locks"
@@ -28,6 +31,11 @@ class Proxy:
         self.losses = 0
         #: The number of further connections that are accepted, but never forwarded.
         self.hangs = 0
+        #: Returns the proxy's own response to a request line such as `GET /v1/cluster`, or `None` to
+        #: forward the request.
+        self.intercept: Callable[[str], Response | None] = lambda _: None
+        #: The heads of the plaintext requests that have arrived, in lower case.
+        self.request_heads: list[str] = []
         #: The port on which the proxy listens, once it has started.
         self.own_port = 0
         self._port = port
@@ -59,8 +67,18 @@ class Proxy:
     def cut(self) -> None:
         """Closes all connections, and closes new ones immediately until `heal`."""
         self._is_cut = True
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Closes all connections."""
         for connection in self._connections:
             connection.cancel()
+
+    def redirect(self, port: int) -> None:
+        """Closes all connections, ends a cut, and forwards new connections to another port."""
+        self._port = port
+        self._is_cut = False
+        self.disconnect()
 
     def heal(self) -> None:
         """Ends a delay, a stall or a cut."""
@@ -69,11 +87,10 @@ class Proxy:
         self._flowing.set()
 
     async def end(self) -> None:
-        """Closes all connections."""
+        """Closes all connections, and stops listening."""
         if self._server is not None:
             self._server.close()
-        for connection in self._connections:
-            connection.cancel()
+        self.disconnect()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -97,6 +114,15 @@ class Proxy:
         finally:
             self._connections.discard(task)
 
+    def _inspect(self, part: bytes) -> Response | None:
+        """Records the request that starts with `part`, if any, and returns the proxy's own response."""
+        head = part.partition(b"\r\n\r\n")[0].decode("latin-1")
+        request_line, has_version, _ = head.partition(" HTTP/1.1\r\n")
+        if not has_version:
+            return None
+        self.request_heads.append(head.lower())
+        return self.intercept(request_line)
+
     async def _connect(
         self,
         client: asyncio.StreamReader,
@@ -113,6 +139,9 @@ class Proxy:
             nonlocal is_acquire
             while part := await client.read(65536):
                 is_acquire = is_acquire or part.startswith(ACQUIRE)
+                if response := self._inspect(part):
+                    await _respond(part, client, to_client, response)
+                    continue
                 if STREAM in part and not self.has_streams and forwards():
                     await reject(part, client, to_client, 429, "quota-exceeded")
                     return
@@ -154,13 +183,18 @@ async def reject(
     """Reads the rest of the request that starts with `part`, and responds like a node that has not
     applied it.
     """
+    response = replace(problem(kind, status), headers=("Connection: close",))
+    await _respond(part, client, to_client, response)
+
+
+async def _respond(
+    part: bytes, client: asyncio.StreamReader, to_client: asyncio.StreamWriter, response: Response
+) -> None:
+    """Reads the rest of the request that starts with `part`, and sends the response."""
     head, _, body = part.partition(b"\r\n\r\n")
     lengths = [line.split(b":")[1] for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")]
-    while lengths and len(body) < int(lengths[0]):
-        body += await client.read(65536)
-    problem = json.dumps({"type": kind, "title": "", "status": status, "detail": kind, "outcome": "not_done"}).encode()
-    to_client.write(
-        b"HTTP/1.1 %d Rejected\r\nContent-Type: application/problem+json\r\nConnection: close\r\n"
-        b"Content-Length: %d\r\n\r\n%s" % (status, len(problem), problem)
-    )
+    if lengths and len(body) < int(lengths[0]):
+        with contextlib.suppress(asyncio.IncompleteReadError):
+            await client.readexactly(int(lengths[0]) - len(body))
+    to_client.write(response.encode())
     await to_client.drain()

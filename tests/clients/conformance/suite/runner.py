@@ -13,7 +13,7 @@ from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, in_thread
 
 from .checker import check_history
 from .clock import StallMonitor
-from .context import MOCK, SECURE, SHARED, Context, FaultBarrier, Scenario
+from .context import MOCK, PRIVATE, SECURE, SHARED, Context, FaultBarrier, Scenario
 from .drivers import Driver
 from .failure import ConformanceError, TimingError, UnsupportedHostError
 from .fake_cluster import FakeCluster
@@ -104,7 +104,7 @@ class Runner:
         """
         async with self._clusters:
             with await in_thread(self._create_cluster, kind, jobs[0].driver) as cluster:
-                if kind != MOCK:
+                if cluster.nodes:
                     await in_thread(cluster.start)
                 return await self._run_on(cluster, kind, jobs, ttl)
 
@@ -113,6 +113,8 @@ class Runner:
             return FakeCluster(driver)
         if kind == MOCK:
             return Cluster(size=0, program="")
+        if kind == PRIVATE:
+            return Cluster(size=0)
         if kind == SECURE:
             return SecureCluster()
         if kind == SHARED:
@@ -132,7 +134,7 @@ class Runner:
         scenario = job.outcome.scenario
         failure = None
         try:
-            async with self._slots if scenario.cluster in (SHARED, SECURE, MOCK) else contextlib.nullcontext():
+            async with self._slots if scenario.cluster in (SHARED, SECURE, MOCK, PRIVATE) else contextlib.nullcontext():
                 failed = await self._try(scenario, context, contexts)
         except UnsupportedHostError as error:
             failed, job.outcome.skipped = None, str(error)
@@ -150,6 +152,8 @@ class Runner:
             async with asyncio.timeout(SECONDS_MAX):
                 if scenario.cluster == MOCK:
                     return await _try_on_mocks(scenario, context)
+                if scenario.cluster == PRIVATE:
+                    context.cluster = await context.start_cluster()
                 await scenario.act(context)
                 await context.end()
             # Multiple drivers may use the same lock. The last one to finish checks the events of
@@ -180,4 +184,4 @@ def _last_lines(context: Context) -> str:
     """Returns the recent log lines of the drivers and the nodes."""
     output = sorted(line for client in context.clients for line in client.lines)[-LINES:]
     found = ["  the drivers, with milliseconds since boot:", *(f"    {line}" for line in output)]
-    return "\n".join([*found, context.cluster.log_tails()])
+    return "\n".join([*found, context.node_logs])

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import ssl
 import tempfile
+from functools import partial
 from pathlib import Path
 
-from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates, in_thread
+from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates, eventually_async, in_thread, send_http
 
 #: The names of a valid and an expired client certificate.
 GOOD, EXPIRED = "good", "expired"
@@ -19,8 +22,11 @@ class SecureCluster(Cluster):
         pki = tempfile.TemporaryDirectory(prefix="oarlock-pki-")
         self._pki = Path(pki.name)
         create_certificates(self._pki)
-        super().__init__({**ONE_THREAD, **STABLE_TIMEOUTS, "tls_client_ca": self.ca}, pki=self._pki)
+        client_tls = {"tls_client_ca": self.ca, "tls_revoked": str(self._pki / "ca.crl")}
+        super().__init__({**ONE_THREAD, **STABLE_TIMEOUTS, **client_tls}, pki=self._pki)
         self.cleanup.enter_context(pki)
+        #: Concurrent updates of the CRL would lose a revocation.
+        self._crl_lock = asyncio.Lock()
 
     @property
     def ca(self) -> str:
@@ -35,6 +41,7 @@ class SecureCluster(Cluster):
 
     def start(self) -> None:
         """Starts the nodes, and creates the first access token and the client certificates."""
+        self.oarlock("pki", "revoke", "--dir", self._pki)
         super().start()
         self.create_admin_token()
         self.oarlock("pki", "client", GOOD, "--dir", self._pki)
@@ -83,3 +90,21 @@ class SecureCluster(Cluster):
     async def revoke(self, token_id: str) -> None:
         """Revokes an access token or, for `cert-NAME`, the permissions of a certificate."""
         await self._tokens("revoke", token_id)
+
+    async def revoke_certificate(self, name: str) -> None:
+        """Adds a certificate from `create_certificate` to the CRL, and waits until all nodes reject it."""
+        stem = self._pki / f"client-{name}"
+        tls = ssl.create_default_context(cafile=self.ca)
+        tls.load_cert_chain(f"{stem}.crt", f"{stem}.key")
+        async with self._crl_lock:
+            await in_thread(self.oarlock, "pki", "revoke", stem.name, "--dir", self._pki)
+
+        def is_rejected_by(endpoint: str) -> bool:
+            try:
+                send_http(endpoint, "GET", "/livez", tls=tls)
+            except ssl.SSLError:
+                return True
+            return False
+
+        for node in self.nodes:
+            await eventually_async("the node has the new CRL", partial(in_thread, is_rejected_by, node.endpoint))

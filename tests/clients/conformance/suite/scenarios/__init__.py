@@ -2,11 +2,15 @@
 
 from ..context import SCENARIOS
 from . import (
+    cluster_setting,
     connections,
     credentials,
     deployments,
     endpoints,
     faulty_links,
+    foreign_addresses,
+    foreign_endpoints,
+    gateways,
     host_names,
     id_tokens,
     jwt_fallback,
@@ -16,17 +20,22 @@ from . import (
     old_clusters,
     rate_limits,
     renewals,
+    replaced_clusters,
     responses,
     waits,
 )
 
 __all__ = [
     "SCENARIOS",
+    "cluster_setting",
     "connections",
     "credentials",
     "deployments",
     "endpoints",
     "faulty_links",
+    "foreign_addresses",
+    "foreign_endpoints",
+    "gateways",
     "host_names",
     "id_tokens",
     "jwt_fallback",
@@ -36,6 +45,7 @@ __all__ = [
     "old_clusters",
     "rate_limits",
     "renewals",
+    "replaced_clusters",
     "responses",
     "waits",
 ]

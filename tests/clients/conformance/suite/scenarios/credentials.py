@@ -7,6 +7,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
+from testbed import in_thread
+
 from ..client import LockOptions
 from ..context import LONG, SECURE, WITH_CALLS, Context, scenario
 from ..failure import expect
@@ -104,11 +106,7 @@ async def _renew(
 def replace_file(path: str, text: str) -> None:
     """Replaces a file atomically, as a tool that rotates credentials does."""
     Path(f"{path}.new").write_text(text)
-    _move(f"{path}.new", path)
-
-
-def _move(source: str, path: str) -> None:
-    Path(source).replace(path)
+    Path(f"{path}.new").replace(path)
 
 
 @scenario("an access token is rotated while one client holds and another waits", cluster=SECURE)
@@ -126,19 +124,33 @@ async def token_renewed(context: Context) -> None:
     await _renew(context, f"{prefix}/lock", {"CA": cluster.ca, "TOKEN_FILE": path}, renew)
 
 
-@scenario("a client certificate is rotated while one client holds and another waits", cluster=SECURE)
-async def certificate_renewed(context: Context) -> None:
+async def _rotate_certificate(context: Context, revoke: Callable[[str], Awaitable[None]]) -> None:
     cluster = _cluster(context)
-    old = f"old-{id(context)}"
-    variables = await cluster.create_certificate(old)
+    paths = {part: f"{cluster.directory}/{part}-{id(context)}" for part in ("CERT", "KEY")}
+
+    async def install(name: str) -> None:
+        created = await cluster.create_certificate(name)
+        for part, path in paths.items():
+            replace_file(path, await in_thread(Path(created[part]).read_text))
 
     async def renew() -> None:
-        new = await cluster.create_certificate(f"new-{id(context)}")
-        for name in ("CERT", "KEY"):
-            _move(new[name], variables[name])
-        await cluster.revoke(f"cert-{old}")
+        await install(f"new-{id(context)}")
+        await revoke(f"old-{id(context)}")
 
-    await _renew(context, context.name(), variables, renew)
+    await install(f"old-{id(context)}")
+    await _renew(context, context.name(), {"CA": cluster.ca, **paths}, renew)
+
+
+@scenario("a client certificate is rotated and revoked while one client holds and another waits", cluster=SECURE)
+async def certificate_renewed(context: Context) -> None:
+    # The nodes close the connections, and reject new ones with a TLS alert, as they do after an expiry.
+    await _rotate_certificate(context, _cluster(context).revoke_certificate)
+
+
+@scenario("a client certificate is rotated, and the old name loses its permissions", cluster=SECURE)
+async def certificate_renamed(context: Context) -> None:
+    # The handshake still succeeds, and the nodes respond with 401.
+    await _rotate_certificate(context, lambda name: _cluster(context).revoke(f"cert-{name}"))
 
 
 @scenario("a JWT has a rejected claim that reads like the message of an expiry", cluster=SECURE)

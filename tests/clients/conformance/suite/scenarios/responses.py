@@ -7,8 +7,10 @@ import asyncio
 from testbed import eventually_async
 
 from ..client import LockOptions
+from ..clock import now
 from ..context import LONG, Context, scenario
-from ..failure import ConformanceError
+from ..failure import ConformanceError, TimingError
+from ..mock_server import HANG
 
 #: The delay of responses, as a fraction of the TTL. It exceeds the reserve that a client has for
 #: stopping its work. A client that starts its lease deadline at the response therefore holds the
@@ -20,6 +22,12 @@ LATE_TTL = 4.0
 #: A TTL and a delay of responses in seconds, with which every grant is lost when it arrives: less than
 #: a third of the TTL is left, even after a renewal, but the lease has not expired.
 LOST_GRANT_TTL, LOST_GRANT_DELAY = 3.0, 2.3
+#: A TTL, a delay of the grant and a client's timeout, in seconds. The delay exceeds 10 % of the TTL,
+#: so the client renews the grant before its first use. The lock is still held when the timeout ends.
+STALE_GRANT_TTL, STALE_GRANT_DELAY, STALE_GRANT_TIMEOUT = 25.0, 2.7, 9.0
+#: The time that a busy host may add to the deadline of an acquire, in seconds. It is less than the
+#: delay, which a client adds if its renewal gets a whole timeout.
+DEADLINE_MARGIN = 2.0
 
 
 @scenario("the response to an acquire is lost", on_fake=False)
@@ -90,4 +98,37 @@ async def _delay_first_grant(context: Context, wait: float) -> None:
     held = await lock.held()
     if held.tokens == first_tokens:
         raise ConformanceError(f"{lock}: reported `{held}` for a grant that was already lost")
+    await lock.release()
+
+
+@scenario("one deadline covers an acquire and its first renewal", on_fake=False)
+async def one_deadline(context: Context) -> None:
+    await asyncio.gather(
+        _hang_first_renewal(context, ["plain"], wait=0),
+        _hang_first_renewal(context, ["waiting"], wait=1),
+        _hang_first_renewal(context, ["first", "second"], wait=0),
+    )
+
+
+async def _hang_first_renewal(context: Context, parts: list[str], wait: float) -> None:
+    proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+    client = await context.client(endpoint, DRIVER_TIMEOUT=f"{STALE_GRANT_TIMEOUT:g}")
+    proxy.stall()
+    lock = client.lock(*map(context.name, parts), options=LockOptions(STALE_GRANT_TTL, wait=wait))
+    await eventually_async("the acquire has reached the proxy", lambda: proxy.request_heads or lock.events.history)
+    began = now()
+
+    # A hedged copy of the acquire hangs, because its grant would need no renewal.
+    proxy.intercept = lambda _: HANG
+    await asyncio.sleep(STALE_GRANT_DELAY)
+    proxy.intercept = lambda request_line: HANG if "/renew" in request_line else None
+    proxy.heal()
+
+    seconds = ((await lock.held()).at - began) / 1000
+    deadline = wait + STALE_GRANT_TIMEOUT
+    if seconds > deadline + DEADLINE_MARGIN:
+        raise TimingError(f"{lock}: returned after {seconds:g} s; its wait plus its timeout is {deadline:g} s")
+
+    proxy.intercept = lambda _: None
+    proxy.disconnect()
     await lock.release()

@@ -1,0 +1,57 @@
+"""`OARLOCK_CLUSTER`, which specifies the cluster ID in advance."""
+
+from __future__ import annotations
+
+from testbed import in_thread
+
+from ..client import LockOptions
+from ..context import LONG, PRIVATE, Context, scenario
+from ..workload import Workload, change_reason, expect_granted, expect_unreachable
+
+
+@scenario("OARLOCK_CLUSTER passes a foreign first endpoint", PRIVATE)
+async def foreign_first_endpoint(context: Context) -> None:
+    foreign = await context.start_cluster()
+    own_id = await in_thread(context.cluster.cluster_id)
+    for number, text in enumerate((own_id, f'\ufeff"{own_id.upper()}"\r\n')):
+        client = await context.client(f"{foreign.endpoints},{context.cluster.endpoints}", CLUSTER=text)
+        await expect_granted(context, client, str(number))
+
+
+@scenario("OARLOCK_CLUSTER never changes to an unrelated cluster", PRIVATE)
+async def never_changes(context: Context) -> None:
+    own_port, foreign = context.cluster.nodes[0].port, await context.start_cluster()
+    proxy, endpoint = await context.proxy(own_port)
+    client = await context.impatient_client(endpoint, CLUSTER=await in_thread(context.cluster.cluster_id))
+    workload = await Workload.start(context, client, LONG)
+
+    reason = await change_reason(context, foreign)
+    proxy.redirect(foreign.nodes[0].port)
+    await expect_unreachable(workload.waiter, reason)
+    await expect_unreachable(workload.acquire_busy_lock(), reason)
+
+    # Only those calls have failed, so the lock is still held.
+    proxy.redirect(own_port)
+    await workload.holder.release()
+    await workload.free_busy_lock()
+
+
+@scenario("OARLOCK_CLUSTER stays valid across restores, but not for a drill", PRIVATE)
+async def across_restores(context: Context) -> None:
+    first_id = await in_thread(context.cluster.cluster_id)
+    drill = await context.restore_cluster("--drill")
+    for _ in range(2):
+        context.cluster = await context.restore_cluster("--first-restore")
+
+    client = await context.client(f"{drill.endpoints},{context.cluster.endpoints}", CLUSTER=first_id)
+    await expect_granted(context, client, "first")
+    await expect_granted(context, client, "second")
+
+
+@scenario("OARLOCK_CLUSTER is invalid or empty", on_fake=False)
+async def invalid(context: Context) -> None:
+    for text in ("production", "a" * 31, "g" * 32):
+        client = await context.client(CLUSTER=text)
+        lock = client.lock(context.name(), options=LockOptions(LONG))
+        lock.expect_text(await lock.refused("settings"), "OARLOCK_CLUSTER")
+    await expect_granted(context, await context.client(CLUSTER=""), "unset")
