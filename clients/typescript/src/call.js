@@ -91,6 +91,16 @@ class Call {
   }
 
   /**
+   * Records that the call has sent nothing for a while. That proves as little as a silent attempt.
+   * @param {number} since
+   */
+  recordPause(since) {
+    if (isSilence(since)) {
+      this.#restart();
+    }
+  }
+
+  /**
    * Changes the cluster if the streak has lasted for the client's timeout.
    * @param {Iterable<Attempt>} running The attempts that have no result yet.
    */
@@ -135,12 +145,19 @@ class Call {
 }
 
 /**
- * Returns whether an unfinished attempt may have reached the client's own cluster. It is silent if it
- * has waited for longer than any renewal waits for one node.
+ * Returns whether an unfinished attempt may have reached the client's own cluster.
  * @param {Attempt} attempt
  */
 function preventsChange({ hasResponse, startsAt }) {
-  return hasResponse || performance.now() - startsAt >= HEDGE_DELAY.max;
+  return hasResponse || isSilence(startsAt);
+}
+
+/**
+ * Returns whether more time has passed than any renewal waits for one node.
+ * @param {number} since
+ */
+function isSilence(since) {
+  return performance.now() - since >= HEDGE_DELAY.max;
 }
 
 module.exports = { Call };

@@ -398,10 +398,13 @@ class Nodes {
         const ended = await firstOf(new Set([attempt]), Infinity, ends, false);
         signal.removeEventListener("abort", stop);
         attempt.cancel();
+        if (ended === undefined || signal.aborted) {
+          // The call continues after an abort if a named holder resends its wait.
+          call.recordAbandoned(attempt);
+        }
         signal.throwIfAborted();
         if (ended === undefined) {
           this.avoid(attempt);
-          call.recordAbandoned(attempt);
           break;
         }
         const reply = await state.evaluate(ended, []);

@@ -6,6 +6,7 @@ import { test } from "node:test";
 
 import { ClusterBinding, WrongClusterError } from "../src/binding.js";
 import { Connections } from "../src/connection.js";
+import { resend } from "../src/holder.js";
 import { Client } from "../src/index.mjs";
 import { limits } from "../src/limits.js";
 import { runPipelined } from "../src/pipeline.js";
@@ -188,6 +189,22 @@ test("endpoint that falls silent after a rejection prevents a change", async (t)
     await assert.rejects(client.inspect("a"), REJECTED);
     node.handler = memberOf(OWN);
     await client.inspect("a");
+  });
+});
+
+test("resend of a named holder's wait does not continue an earlier streak", async (t) => {
+  const { after } = resend;
+  t.after(() => resend.after = after);
+  await withEscalation([0.5, 5, 30], async (timeout) => {
+    resend.after = timeout * 1_500;
+    const node = await start(t, memberOf(OWN));
+    const client = new Client({ endpoints: node.endpoint, timeout });
+    await client.inspect("a");
+
+    const queue = memberOf(OWN, () => events([], "hang"));
+    const handlers = [memberOf(OTHER), queue, memberOf(OTHER), memberOf(OWN)];
+    node.handler = (received) => handlers.shift()(received);
+    await client.holder("b").acquire("a", { ttl: 3_600, wait: "2h" });
   });
 });
 

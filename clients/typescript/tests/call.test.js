@@ -96,6 +96,15 @@ test("silent attempt prevents a change, and one that has just started does not",
   assert.equal(changesAt(TIMEOUT, [{ startsAt: TIMEOUT - 999 }]), true);
 });
 
+test("long pause between the tries of a local wait restarts the time until a change", (t) => {
+  const { call, reject, changesAt } = startCall(t, Infinity);
+  reject(0);
+  reject(TIMEOUT);
+  call.recordPause(0);
+  reject(TIMEOUT);
+  assert.equal(changesAt(TIMEOUT), false);
+});
+
 const v4 = (last) => ({ address: `127.0.0.${last}`, family: 4 });
 const failure = () => Promise.reject(Object.assign(new Error("EAI_AGAIN"), { code: "EAI_AGAIN" }));
 
