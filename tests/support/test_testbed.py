@@ -27,6 +27,12 @@ class Cleanup(unittest.TestCase):
             with mock.patch.object(ports, "PORTS", range(port, port + 1)):
                 self.assertRaisesRegex(RuntimeError, "no port", reserve_port, cleanup)
 
+    def test_all_consecutive_ports_are_reserved(self) -> None:
+        with contextlib.ExitStack() as cleanup:
+            port = reserve_port(cleanup, count=3)
+            with mock.patch.object(ports, "PORTS", range(port, port + 3)):
+                self.assertRaisesRegex(RuntimeError, "no port", reserve_port, cleanup)
+
     def test_start_reports_the_log_of_a_node_that_exits(self) -> None:
         with Cluster({"no_such_setting": 1}, size=1) as cluster:
             self.assertRaisesRegex(RuntimeError, "no_such_setting", cluster.start)

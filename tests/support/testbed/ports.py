@@ -11,13 +11,14 @@ HOST = "127.0.0.1"
 PORTS = range(61_000, 65_536)
 
 
-def reserve_port(cleanup: ExitStack | AsyncExitStack, count: int = 1, port_max: int = PORTS[-1]) -> int:
+def reserve_port(cleanup: ExitStack | AsyncExitStack, count: int = 1, port_max: int = 65_535) -> int:
     """Returns the first of `count` consecutive free ports, which stay reserved until `cleanup` is closed.
 
     A port also looks free before its server has started, and while that server restarts. The
     reservation is therefore a second socket, in Linux's abstract namespace and named after the port.
     Only one process can bind that name, and the kernel releases it if the process dies.
     """
+    port_max = min(port_max, PORTS[-1])
     # A test may have seeded the global generator, and concurrent runs would then try the same ports.
     first_ports = range(PORTS.start, port_max - count + 2)
     for first_port in random.Random().sample(first_ports, len(first_ports)):
