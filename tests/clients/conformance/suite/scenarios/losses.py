@@ -73,7 +73,7 @@ async def forced(context: Context) -> None:
     leader = await in_thread(context.cluster.leader)
     (await in_thread(leader.request, "DELETE", path)).expect_success()
     lost = await lock.next("lost")
-    if context.is_library and reason not in str(lost):
+    if reason not in str(lost):
         # On a stalled host, the client may have reached its own deadline first.
         raise TimingError(f"{lock}: reported `{lost}`, which lacks the operator's reason `{reason}`")
     await waiter.held()
