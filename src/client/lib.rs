@@ -49,6 +49,7 @@ pub use net::{
 pub use request::id::request_id;
 pub use transport::event_stream::StreamEvent;
 pub use transport::socket::Socket;
+pub use wire::ClusterId;
 
 /// The version of this library.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

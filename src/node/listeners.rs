@@ -258,6 +258,7 @@ pub(super) async fn serve_clients(
     });
     let trusted_hosts = TrustedHosts::new(config.known_names());
     let app = http::App::new(Arc::clone(service), render_metrics).named(trusted_hosts);
+    let app = if config.is_dev { app.without_cluster_id() } else { app };
 
     let tracer_for = |listener: &dyn listener::Acceptor| {
         traces.entrance(listener.has_tls(), listener.local_address())

@@ -128,6 +128,7 @@ pub struct Service {
     observer: Arc<dyn Observer>,
     options: Options,
     node_id: NodeId,
+    cluster_id: String,
     leadership: watch::Receiver<Leadership>,
     ids: SharedIds,
     access: Arc<Access>,
@@ -161,6 +162,7 @@ impl Service {
         options: Options,
     ) -> Arc<Self> {
         let revision = replicator.with_machine(|machine| machine.revision().0);
+        let status = replicator.status();
         let ids = SharedIds::from(ids);
         let access = Arc::new(Access::new(Arc::clone(&replicator), options.auth_required));
         let hold_times = Arc::<HoldTimes>::default();
@@ -180,7 +182,8 @@ impl Service {
         // `this`.
         Arc::new_cyclic(|this| Self {
             leader,
-            node_id: replicator.status().node_id,
+            node_id: status.node_id,
+            cluster_id: format!("{:032x}", status.cluster_id.unwrap_or_default()),
             leadership: replicator.leadership(),
             queue_positions: QueuePositions::new(Arc::clone(&replicator)),
             observer,

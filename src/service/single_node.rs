@@ -37,6 +37,7 @@ pub struct SingleNode {
     /// The feature level at which entries are written.
     level: AtomicU16,
     machine: Mutex<Machine>,
+    applied_index: AtomicU64,
     visit_count: AtomicU64,
     commit_delay: Mutex<Duration>,
     member_ids: Mutex<Vec<NodeId>>,
@@ -77,6 +78,7 @@ impl SingleNode {
             started_wall_ms: AtomicU64::new(START_WALL_MS),
             level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
+            applied_index: AtomicU64::new(0),
             visit_count: AtomicU64::new(0),
             commit_delay: Mutex::default(),
             member_ids: Mutex::new(vec![NODE_ID]),
@@ -133,12 +135,19 @@ impl SingleNode {
             ProposeError::NotApplied("the state machine does not support its own feature level")
         })?;
 
+        self.applied_index.fetch_add(1, Ordering::Relaxed);
         if let Some(callbacks) = self.callbacks.get().and_then(Weak::upgrade) {
             callbacks.applied(applied.events, &applied.outcomes);
         }
 
         let outcome = applied.outcomes.into_iter().next();
         outcome.ok_or(ProposeError::Unknown("the command produced no outcome"))
+    }
+
+    /// Changes the state outside the log, as a restore does.
+    pub fn restore_with(&self, amend: impl FnOnce(&mut Machine)) {
+        amend(&mut self.machine());
+        self.applied_index.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Reads the state machine.
@@ -290,6 +299,7 @@ impl Replicator for SingleNode {
             node_id: NODE_ID,
             leader_id: leadership.leader_id,
             term: leadership.term,
+            applied_index: self.applied_index.load(Ordering::Relaxed),
             members: members.collect(),
             quorum_age: Some(Duration::ZERO),
             ..ClusterStatus::default()

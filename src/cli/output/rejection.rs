@@ -425,6 +425,7 @@ mod tests {
         "token-exists",
         "tokens-exhausted",
         "unauthenticated",
+        "wrong-cluster",
     ];
     /// Problem types after which the command can be retried immediately.
     const NOT_DONE_TYPES: &[&str] = &[

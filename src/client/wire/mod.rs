@@ -5,6 +5,7 @@
 
 mod acquire_options;
 mod cluster;
+mod cluster_id;
 mod competing_request;
 mod dry_run;
 mod edits;
@@ -42,6 +43,9 @@ pub use cluster::{
     BackupProgress, Cluster, Comparison, Diagnostics, Leader, LeaderRequest, Level, LevelHold,
     Link, Member, Stoppage, Stoppages,
 };
+#[doc(hidden)]
+pub use cluster_id::{CLUSTER_HEADER, RESTORED_FROM_HEADER};
+pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use competing_request::Wanted;
 pub use dry_run::{DryRun, Obstacle};
 pub use edits::{EditFreezeRequest, EditLeaseRequest};

@@ -204,6 +204,9 @@ pub struct Config {
     /// Warnings about content that is valid but probably unintended. Not a setting.
     #[serde(skip)]
     pub doubts: Vec<String>,
+    /// Whether the node belongs to `oarlock dev`. Not a setting.
+    #[serde(skip)]
+    pub is_dev: bool,
 }
 
 impl Default for Config {
@@ -258,6 +261,7 @@ impl Default for Config {
             traces_service_name: "oarlock".to_owned(),
             source: None,
             doubts: Vec::new(),
+            is_dev: false,
         }
     }
 }

@@ -34,6 +34,8 @@ pub struct App {
     /// Whether this listener serves only client routes, because the node has a separate listener
     /// for administration and metrics.
     pub(super) is_for_clients: bool,
+    /// Whether responses carry the cluster's ID.
+    announces_cluster_id: bool,
     /// The host names under which browsers may reach this node.
     pub(super) trusted_hosts: TrustedHosts,
     /// Checks whether a local connection, given by its remote and local address, belongs to root or
@@ -56,6 +58,7 @@ impl App {
             request: RequestContext::default(),
             client: Client::default(),
             is_for_clients: false,
+            announces_cluster_id: true,
             trusted_hosts: TrustedHosts::default(),
             is_own_user: is_own_socket,
             tracer: RequestTracer::default(),
@@ -74,6 +77,18 @@ impl App {
     #[must_use]
     pub fn named(self, trusted_hosts: TrustedHosts) -> Self {
         Self { trusted_hosts, ..self }
+    }
+
+    /// Omits the cluster's ID from responses, so that clients do not keep to this cluster. That
+    /// suits a cluster which starts empty each time. Requests for other clusters are still
+    /// rejected.
+    #[must_use]
+    pub fn without_cluster_id(self) -> Self {
+        Self { announces_cluster_id: false, ..self }
+    }
+
+    pub(super) fn announced_cluster_id(&self) -> Option<&str> {
+        self.announces_cluster_id.then(|| self.service.cluster_id())
     }
 
     pub(super) fn caller(&self) -> &Caller {

@@ -16,7 +16,8 @@
 //! 1. `connection` reads requests. Acquire, release, renew and inspect make up most of the
 //!    traffic and have a fast path that bypasses hyper and axum. Clients can also upgrade to a
 //!    multiplexed connection, whose commands are proposed in batches.
-//! 2. `routes` maps each path to its handler and to the actions that the caller needs.
+//! 2. `cluster_id` rejects a request that is meant for another cluster. `routes` maps each path to
+//!    its handler and to the actions that the caller needs.
 //! 3. `auth` authenticates the caller and checks those actions before the body is read.
 //! 4. `handlers` has one file per resource. Each handler gets an [`App`], which holds the service
 //!    and the caller, and uses the helpers in `service_calls`.
@@ -38,6 +39,7 @@
 
 mod app;
 mod auth;
+mod cluster_id;
 mod connection;
 mod error_context;
 mod handlers;

@@ -21,6 +21,7 @@ use tower_service::Service as _;
 
 use super::app::App;
 use super::auth;
+use super::cluster_id::ClusterCheck;
 use super::handlers::fast_dispatch::{FastPathOp, dispatch_routed};
 use super::handlers::{
     acquire_ids, backup, edits, failures, freezes, hold, holders, identities, issuers, leases,
@@ -421,8 +422,24 @@ impl Api {
         self.protocols.iter().any(|protocol| protocol.needs_http2())
     }
 
-    /// Routes one request to a mounted protocol or to a handler, and returns the response.
-    pub async fn handle(&self, mut request: HttpRequest) -> Response {
+    /// Serves one request, unless it is meant for another cluster, and returns the response.
+    pub async fn handle(&self, request: HttpRequest) -> Response {
+        let cluster_check = ClusterCheck::of_headers(&self.app, request.headers());
+        let mut response = match cluster_check.rejection(&self.app) {
+            None => self.route(request).await,
+            Some(error) => {
+                let observer = self.app.service.observer();
+                observer.answered(UNKNOWN.pattern, error.status(), Stopwatch::start().time());
+                // Behind a load balancer, a new connection may reach the right cluster.
+                error.and_close().into_response()
+            }
+        };
+        cluster_check.add_headers(&self.app, response.headers_mut());
+        response
+    }
+
+    /// Passes a request to a mounted protocol or to a handler.
+    async fn route(&self, mut request: HttpRequest) -> Response {
         if let Some((protocol, prefix)) = mounts::find(&self.protocols, request.uri().path()) {
             return mounts::serve(&self.app, protocol, prefix, request).await;
         }

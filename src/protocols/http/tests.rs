@@ -6,6 +6,7 @@
 
 mod bad_input;
 mod closing;
+mod cluster_id;
 mod connection_limit;
 mod connections;
 mod cross_site;

@@ -259,7 +259,7 @@ fn start_node(
     for variable in PER_NODE_VARIABLES {
         command.env_remove(variable);
     }
-    command.args(["serve", "--exit-with-stdin", "--config"]).arg(&config_file);
+    command.args(["serve", "--dev", "--exit-with-stdin", "--config"]).arg(&config_file);
     if is_new_cluster {
         command.arg("--new-cluster");
     }

@@ -46,12 +46,16 @@ pub(crate) struct ServeArgs {
     /// Shut down when standard input is closed, so that the node exits with its parent process
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
+    /// Send no cluster ID to clients, so that they continue after `oarlock dev` has restarted
+    #[arg(long, hide = true)]
+    dev: bool,
 }
 
 impl ServeArgs {
     /// Merges the configuration file, the environment and the flags.
     pub(crate) fn config(&self) -> Result<Config, CliError> {
         let mut config = Config::load(self.config.as_deref())?;
+        config.is_dev = self.dev;
 
         // systemd sets `STATE_DIRECTORY` to a list of paths.
         if let Some(dir) = &self.data_dir {

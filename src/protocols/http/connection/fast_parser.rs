@@ -29,6 +29,7 @@ pub(crate) struct RawRequest<'a> {
     pub(crate) argument: &'a str,
     pub(crate) authorization: Option<&'a str>,
     pub(crate) idempotency_key: Option<&'a str>,
+    pub(crate) cluster_id: Option<&'a str>,
     /// The `Oarlock-Call` header. On a multiplexed connection, the response to a numbered request
     /// may be sent out of order.
     pub(crate) number: Option<usize>,
@@ -85,6 +86,7 @@ impl<'a> RawRequest<'a> {
 
         let mut authorization = None;
         let mut idempotency_key = None;
+        let mut cluster_id = None;
         let mut number = None;
         let mut content_length = None;
         // If a header whose value is needed is repeated or malformed, the request is left to hyper.
@@ -95,6 +97,7 @@ impl<'a> RawRequest<'a> {
             match header.name.len() {
                 13 if is("authorization") => set_once(&mut authorization, value()?)?,
                 15 if is("idempotency-key") => set_once(&mut idempotency_key, value()?)?,
+                15 if is("oarlock-cluster") => set_once(&mut cluster_id, value()?)?,
                 14 if is("content-length") => {
                     set_once(&mut content_length, parse_decimal(header.value)?)?;
                 }
@@ -126,7 +129,17 @@ impl<'a> RawRequest<'a> {
 
         // The body is empty if it is incomplete, which the caller detects by the length.
         let body = buffer.get(head_length..length).unwrap_or_default();
-        Some(Self { kind, method, argument, authorization, idempotency_key, number, body, length })
+        Some(Self {
+            kind,
+            method,
+            argument,
+            authorization,
+            idempotency_key,
+            cluster_id,
+            number,
+            body,
+            length,
+        })
     }
 }
 
@@ -139,6 +152,7 @@ pub(crate) struct OwnedRequest {
     argument: String,
     authorization: Option<String>,
     idempotency_key: Option<String>,
+    cluster_id: Option<String>,
     pub(crate) number: Option<usize>,
     body: Bytes,
     length: usize,
@@ -152,11 +166,22 @@ impl OwnedRequest {
         let argument = raw.argument.to_owned();
         let authorization = raw.authorization.map(str::to_owned);
         let idempotency_key = raw.idempotency_key.map(str::to_owned);
+        let cluster_id = raw.cluster_id.map(str::to_owned);
         let (method, body_length) = (raw.method, raw.body.len());
 
         buffer.advance(length - body_length);
         let body = buffer.split_to(body_length).freeze();
-        Ok(Self { kind, method, argument, authorization, idempotency_key, number, body, length })
+        Ok(Self {
+            kind,
+            method,
+            argument,
+            authorization,
+            idempotency_key,
+            cluster_id,
+            number,
+            body,
+            length,
+        })
     }
 
     pub(crate) fn as_raw(&self) -> RawRequest<'_> {
@@ -166,6 +191,7 @@ impl OwnedRequest {
             argument: &self.argument,
             authorization: self.authorization.as_deref(),
             idempotency_key: self.idempotency_key.as_deref(),
+            cluster_id: self.cluster_id.as_deref(),
             number: self.number,
             body: &self.body,
             length: self.length,

@@ -29,6 +29,7 @@ use super::fast_parser::RawRequest;
 use super::upgrade::Upgrade;
 use crate::http::app::App;
 use crate::http::auth;
+use crate::http::cluster_id::{self, is_own_or_absent};
 use crate::http::handlers::acquire_ids;
 use crate::http::handlers::fast_dispatch::{self, FastPathRequest, FastPathTarget};
 use crate::http::wire::error::ApiError;
@@ -81,8 +82,11 @@ impl FastPath<'_> {
                 }
             }
 
-            // Another mode takes over the connection, with the input that has been read.
-            let Some(request) = RawRequest::read(&input) else {
+            // Another mode takes over the connection, with the input that has been read. Only hyper
+            // responds to the ID of another cluster.
+            let request = RawRequest::read(&input)
+                .filter(|request| is_own_or_absent(self.app, request.cluster_id));
+            let Some(request) = request else {
                 return Ok(self.leave(&mut input));
             };
             let request_length = request.length;
@@ -123,10 +127,12 @@ impl FastPath<'_> {
     /// bytes that this mode must read back into the stream.
     fn leave(&mut self, input: &mut Vec<u8>) -> NextMode {
         let (consumed_bytes, next_mode) = match Upgrade::read(input) {
-            Some(Upgrade { length, authorization }) => {
+            Some(Upgrade { length, authorization, cluster_id })
+                if is_own_or_absent(self.app, cluster_id.as_deref()) =>
+            {
                 (length, NextMode::Multiplexed { authorization })
             }
-            None => (0, NextMode::Hyper),
+            Some(_) | None => (0, NextMode::Hyper),
         };
         self.stream.put_back(input.split_off(consumed_bytes));
         next_mode
@@ -202,6 +208,7 @@ pub(crate) async fn write_error(
 
 /// Appends the headers that all responses have, and the body.
 fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
+    cluster_id::write_header(app, output);
     if let Some(id) = app.service.leadership().leader_id {
         write_number_header("oarlock-leader", id, output);
     }

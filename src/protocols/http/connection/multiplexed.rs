@@ -39,14 +39,16 @@ use tokio::time::timeout;
 use super::fast_parser::{FastPathMiss, OwnedRequest};
 use super::fast_path::{handle_request, send, write_error, write_number_header};
 use crate::http::app::App;
+use crate::http::cluster_id::{self, ClusterCheck};
 use crate::http::wire::error::ApiError;
 use crate::http::wire::json_response::JsonResponse;
 use crate::net::protocol::Peer;
 use crate::net::timeouts::TimeoutStream;
 
-const UPGRADE_RESPONSE: &[u8] =
+/// The start of the upgrade response.
+const UPGRADE_HEAD: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\
-    oarlock-call: numbered\r\n\r\n";
+    oarlock-call: numbered\r\n";
 /// Maximum number of unnumbered requests in flight. Further requests stay in the socket buffer.
 const ORDERED_MAX: usize = 256;
 /// Maximum number of numbered requests in flight. The limit is higher, because these requests may
@@ -72,7 +74,7 @@ pub(crate) async fn serve(
     closing: &AtomicBool,
     authorization: Option<&str>,
 ) -> io::Result<()> {
-    send(stream, UPGRADE_RESPONSE).await?;
+    send(stream, &upgrade_response(app)).await?;
     let mut input = Input::default();
     let mut output = Vec::new();
     let batch = Arc::<CommandBatch>::default();
@@ -153,6 +155,14 @@ pub(crate) async fn serve(
         Some(error) => Err(error),
         None => close(stream).await,
     }
+}
+
+/// Returns the 101 response. Its cluster ID stands for all later responses of the connection.
+fn upgrade_response(app: &App) -> Vec<u8> {
+    let mut response = UPGRADE_HEAD.to_vec();
+    cluster_id::write_header(app, &mut response);
+    response.extend_from_slice(b"\r\n");
+    response
 }
 
 /// The three contexts in which a request on a multiplexed connection can run: proposed
@@ -328,7 +338,10 @@ async fn handle(
             // Only a numbered request may wait for a lock. Other responses are sent in order, so a
             // wait would block all those behind it.
             let may_wait = number.is_some();
-            handle_request(app, peer, &request, may_wait).await
+            match ClusterCheck::of(app, request.cluster_id.map(str::as_bytes)).rejection(app) {
+                None => handle_request(app, peer, &request, may_wait).await,
+                Some(error) => Err(error),
+            }
         }
         Err(UnsupportedRequest) => Err(ApiError::bad_request(
             "a multiplexed connection accepts only acquire, inspect, renew and release requests \

@@ -16,6 +16,7 @@ pub(crate) struct Upgrade {
     pub(crate) length: usize,
     /// The default for later requests that have no `Authorization` header.
     pub(crate) authorization: Option<String>,
+    pub(crate) cluster_id: Option<String>,
 }
 
 impl Upgrade {
@@ -29,7 +30,7 @@ impl Upgrade {
             return None;
         }
 
-        // A repeated `Upgrade` or `Authorization` header is ambiguous, so it is not accepted.
+        // A repeated header is ambiguous, so it is not accepted.
         let [protocol] = header_values(&request, "upgrade")[..] else { return None };
         if !protocol.eq_ignore_ascii_case(PROTOCOL) {
             return None;
@@ -42,12 +43,14 @@ impl Upgrade {
             return None;
         }
 
-        let authorization = match header_values(&request, "authorization")[..] {
-            [] => None,
-            [value] => Some(std::str::from_utf8(value).ok()?.to_owned()),
-            _ => return None,
+        let optional_value = |name| match header_values(&request, name)[..] {
+            [] => Some(None),
+            [value] => Some(Some(std::str::from_utf8(value).ok()?.to_owned())),
+            _ => None,
         };
-        Some(Self { length, authorization })
+        let authorization = optional_value("authorization")?;
+        let cluster_id = optional_value("oarlock-cluster")?;
+        Some(Self { length, authorization, cluster_id })
     }
 }
 
@@ -67,7 +70,7 @@ mod tests {
     fn upgrade_requires_exact_method_path_and_protocol() {
         let read = |text: &str| Upgrade::read(text.as_bytes());
         let plain = format!("{HEAD}\r\n");
-        let expected = Upgrade { length: plain.len(), authorization: None };
+        let expected = Upgrade { length: plain.len(), authorization: None, cluster_id: None };
         assert_eq!(read(&format!("{plain}DELETE")), Some(expected));
         let with_token = read(&format!("{HEAD}authorization: Bearer word\r\n\r\n"));
         assert_eq!(

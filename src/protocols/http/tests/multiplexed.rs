@@ -25,13 +25,19 @@ pub(super) async fn upgrade(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) 
     upgrade_with(stream, UPGRADE).await;
 }
 
-async fn upgrade_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), request: &str) {
+/// Sends an upgrade request, and returns the head of the 101 response.
+pub(super) async fn upgrade_with(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    request: &str,
+) -> String {
     stream.write_all(request.as_bytes()).await.expect("the write succeeds");
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.expect("a byte arrives"));
     }
-    assert!(head.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&head));
+    let head = String::from_utf8(head).expect("the text is UTF-8");
+    assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
+    head
 }
 
 /// An acquire with a request id. It is idempotent and can therefore be batched.

@@ -162,6 +162,7 @@ fn query(op: &str, name: &str) -> Value {
 /// Returns all error types of an operation: its own, and those of the layers around it.
 fn problems(op: &Operation) -> BTreeSet<&'static str> {
     let mut kinds: BTreeSet<&str> = op.problems.iter().copied().collect();
+    kinds.insert("wrong-cluster");
     if op.executor != Executor::Local {
         kinds.extend(["bad-request", "no-leader", "overloaded", "shutting-down"]);
         kinds.insert("unknown-outcome");
@@ -212,7 +213,11 @@ fn responses(op: &Operation) -> Value {
         "description": "The node ID of the leader, if known.",
         "schema": { "type": "integer" },
     });
-    let headers = json!({ "Oarlock-Leader": leader });
+    let cluster = json!({
+        "description": "The ID of the cluster. Send it in the same header, and other clusters reject the request.",
+        "schema": { "type": "string" },
+    });
+    let headers = json!({ "Oarlock-Leader": leader, "Oarlock-Cluster": cluster });
     responses.insert(
         "200".to_owned(),
         json!({ "description": "Success.", "headers": headers, "content": content }),

@@ -95,4 +95,5 @@ kinds! {
     VALUES_FULL: "values-full", 429, "Too many values";
     WAIT_TIMEOUT: "wait-timeout", 409, "The wait timed out";
     WAITER_REMOVED: "waiter-removed", 410, "The waiter was removed";
+    WRONG_CLUSTER: "wrong-cluster", 421, "This node belongs to another cluster";
 }
