@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
+use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
@@ -13,12 +14,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::client::Client;
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
-use crate::request::json::decode;
+use crate::request::json::{decode, is_body_of};
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, HttpConnection, RawResponse, SendState, read_response, request_head,
+    AttemptError, HttpConnection, RawResponse, SendState, request_head,
 };
-use crate::transport::hedge::{AttemptContext, AttemptLog, HEDGE_DELAY, deadline_after};
+use crate::transport::hedge::{AttemptContext, HEDGE_DELAY, deadline_after};
 use crate::wire::BackupProgress;
 
 /// Time limit for a node that makes no progress on its backup. The node itself aborts after two
@@ -60,12 +61,19 @@ impl Client {
     /// about two rows.
     pub async fn backup_observed(
         &self,
+        observe: impl FnMut(&str, u64) + Send,
+    ) -> Result<Backup, ClientError> {
+        self.bound().start_backup(observe).await
+    }
+
+    async fn start_backup(
+        &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
         // The generation numbers the client's identities, and tells which one a node rejected.
         self.nodes.reload_identity().await;
         let mut generation = self.nodes.credentials.generation();
-        let mut attempt_log = AttemptLog::default();
+        let mut attempt_log = self.attempt_log();
 
         // As for any request, the client's deadline limits the retries after rate rejections. The
         // configuration serves only that check, on which `is_write` has no effect.
@@ -165,7 +173,9 @@ impl Client {
     /// Queries the node that prepares the backup. No other node knows its progress, so the request
     /// is not hedged.
     async fn backup_progress(&self, node: usize) -> Result<BackupProgress, ClientError> {
-        let request = ApiRequest::new(Method::GET, "/v1/backup", Bytes::new(), RetryPolicy::Hedged);
+        let mut request =
+            ApiRequest::new(Method::GET, "/v1/backup", Bytes::new(), RetryPolicy::Hedged);
+        request.is_success_body = is_body_of::<BackupProgress>;
         let context = AttemptContext {
             node,
             attempts_in_flight: 0,
@@ -185,10 +195,15 @@ impl Client {
 async fn request_backup(connection: &mut HttpConnection) -> Result<BackupStart, AttemptError> {
     let head = request_head(&Method::POST, "/v1/backup");
     let response = connection.send(head, &Bytes::new(), &SendState::default()).await?;
-    if response.status().is_success() {
+    let content_type = response.headers().get(CONTENT_TYPE);
+    if response.status().is_success()
+        && content_type.is_some_and(|media_type| media_type == "application/octet-stream")
+    {
         return Ok(BackupStart::Download(response.into_body()));
     }
-    Ok(BackupStart::Rejected(read_response(response).await?))
+
+    let is_success_body = |_: &[u8]| false;
+    Ok(BackupStart::Rejected(connection.read(response, is_success_body).await?))
 }
 
 impl Backup {

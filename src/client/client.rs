@@ -23,20 +23,22 @@ use std::time::Duration;
 
 use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::clock::ms;
+use crate::clock::{ms, since_boot};
 use crate::config::options::Options;
+use crate::transport::binding::ClusterBinding;
 use crate::transport::copies::CopyTracker;
-use crate::transport::hedge::{HEDGE_DELAY, RESEND_INTERVAL};
+use crate::transport::hedge::{AttemptLog, HEDGE_DELAY, RESEND_INTERVAL, deadline_after};
 use crate::transport::nodes::Nodes;
 use crate::transport::wait_budget::WaitQueue;
-use crate::wire::Problem;
+use crate::wire::{ClusterId, Problem};
 
 /// A client of one cluster.
 ///
 /// Requests run concurrently. Under light load each uses a pooled connection; under heavy load they
 /// are multiplexed on one. An unresponsive node does not block requests while other nodes are
-/// available.
+/// available. The client keeps to [one cluster](Client::cluster_id).
 ///
 /// Clones are cheap, and share connections and node health.
 #[derive(Clone)]
@@ -60,6 +62,10 @@ pub struct Client {
     pub(crate) revocations: Option<watch::Receiver<Revocations>>,
     /// Tracks the writes of this clone; see [`Client::tracking_copies`].
     pub(crate) copies: CopyTracker,
+    /// Set if this clone stays with one cluster; see [`Client::bound_to_cluster`].
+    pub(crate) binding: Option<Arc<ClusterBinding>>,
+    /// The end of all requests of this clone; see [`Client::for_acquire`].
+    pub(crate) acquire_deadline: Option<Instant>,
 }
 
 /// The `lease-gone` errors of force-released grants, by fencing token.
@@ -81,7 +87,77 @@ impl Client {
             wait_queue: WaitQueue::of_process(),
             revocations: None,
             copies: CopyTracker::default(),
+            binding: None,
+            acquire_deadline: None,
         }
+    }
+
+    /// Returns the ID of the cluster that the client uses: the one that it reached first, or the
+    /// one in [`Identity::with_cluster`]. `oarlock dev` and nodes before release 0.6.0 send none.
+    ///
+    /// No other cluster executes the client's requests, unless it was restored from this one. If
+    /// another cluster responds at all endpoints for a call's whole timeout, that call fails (see
+    /// [`ClientError::is_cluster_replaced`]), and all locks, waits and watches end. Later calls use
+    /// the new cluster, unless the identity names one.
+    ///
+    /// [`Identity::with_cluster`]: crate::Identity::with_cluster
+    /// [`ClientError::is_cluster_replaced`]: crate::ClientError::is_cluster_replaced
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.binding().id()
+    }
+
+    /// Returns the IDs of the other clusters whose nodes have responded.
+    #[doc(hidden)]
+    pub fn foreign_clusters(&self) -> Vec<ClusterId> {
+        self.binding().foreign_ids()
+    }
+
+    /// Returns a clone that never changes its cluster. Once the client has done so, every request
+    /// of the clone fails.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bound_to_cluster(&self) -> Self {
+        Self { binding: Some(self.binding()), ..self.clone() }
+    }
+
+    /// Like [`Client::bound_to_cluster`], but clones only if necessary. Each call starts with this,
+    /// so that all its attempts go to one cluster.
+    pub(crate) fn bound(&self) -> Cow<'_, Self> {
+        match self.binding {
+            Some(_) => Cow::Borrowed(self),
+            None => Cow::Owned(self.bound_to_cluster()),
+        }
+    }
+
+    pub(crate) fn binding(&self) -> Arc<ClusterBinding> {
+        self.binding.clone().unwrap_or_else(|| self.nodes.binding())
+    }
+
+    /// Creates the log for the attempts of one request.
+    pub(crate) fn attempt_log(&self) -> AttemptLog {
+        AttemptLog::new(self.binding(), self.copies.clone())
+    }
+
+    /// Returns a clone for all requests of one acquire, including further attempts and a first
+    /// renewal. They go to one cluster, and end one timeout after `wait_until`, which is the end of
+    /// the wait as time since boot.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_acquire(&self, wait_until: Duration) -> Self {
+        let wait = wait_until.saturating_sub(since_boot());
+        let deadline = deadline_after(wait.saturating_add(self.options.deadline));
+        Self { acquire_deadline: Some(deadline), ..self.bound_to_cluster() }
+    }
+
+    /// Returns a clone for the work that continues after an acquire, such as renewals or a cleanup.
+    pub(crate) fn after_acquire(&self) -> Self {
+        Self { acquire_deadline: None, ..self.bound_to_cluster() }
+    }
+
+    /// Returns the deadline of a request that starts now, and may wait for a lock for `wait`.
+    pub(crate) fn deadline(&self, wait: Duration) -> Instant {
+        let deadline = deadline_after(self.options.deadline.saturating_add(wait));
+        self.acquire_deadline.map_or(deadline, |acquire_deadline| acquire_deadline.min(deadline))
     }
 
     /// Returns a clone that reports `not-upgraded` immediately, as [`ClientError::Refused`]. By
@@ -100,7 +176,7 @@ impl Client {
     #[doc(hidden)]
     #[must_use]
     pub fn tracking_copies(&self) -> Self {
-        Self { copies: CopyTracker::enabled(), ..self.clone() }
+        Self { copies: CopyTracker::enabled(), ..self.bound_to_cluster() }
     }
 
     /// Whether the acquire of this clone was queued, or has a copy without a definite response.

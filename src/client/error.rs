@@ -19,6 +19,10 @@ pub(crate) const OVERLOADED: &str = "overloaded, retry later: ";
 pub(crate) const NOT_UPGRADED: &str = "rejected until all nodes are upgraded: ";
 /// Marks the rejection of an expired ID token in the message of a failed attempt.
 pub(crate) const ID_TOKEN_EXPIRED: &str = "waiting for a new ID token: ";
+/// Starts the message of a call that has found another cluster at all endpoints.
+pub(crate) const CLUSTER_REPLACED: &str = "the endpoints now belong to ";
+/// Starts the message of [`ClientError::Unknown`] if no node accepts the client certificate.
+pub(crate) const CERTIFICATE_REJECTED: &str = "the nodes rejected the client certificate: ";
 /// Marks `EMFILE` and `ENFILE` in the message of a failed attempt.
 const OUT_OF_DESCRIPTORS: &str = "this process is out of file descriptors";
 /// Starts the message of [`ClientError::Unknown`] for a late grant.
@@ -77,14 +81,41 @@ impl ClientError {
         }
     }
 
-    /// Returns the error of a late grant in place of `lock-held` or `wait-timeout`, for a call that
-    /// has discarded such a grant. Its minimum hold time or lock-delay may be what blocks the call,
-    /// and the caller must not conclude that another client does the work.
+    /// Returns the error of a late grant in place of this one, for a call that has discarded such a
+    /// grant, if that is the real cause. The grant has used up the time of the next attempt. Its
+    /// minimum hold time or lock-delay may also be what blocks the call, and the caller must not
+    /// conclude that another client does the work.
     #[doc(hidden)]
     pub fn after_late_grant(&self) -> Option<Self> {
-        let Self::Refused(problem) = self else { return None };
-        let is_blocked = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
-        is_blocked.then(|| Self::late_grant(&format!("the next attempt failed: {self}")))
+        let is_consequence = match self {
+            Self::Refused(problem) => matches!(problem.kind.as_str(), "lock-held" | "wait-timeout"),
+            _ => self.is_outage() && !self.is_late_grant(),
+        };
+        is_consequence.then(|| Self::late_grant(&format!("the next attempt failed: {self}")))
+    }
+
+    /// Whether the request got no final response, but a later one for the same lock may.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Unreachable(_) | Self::Unknown(_)) && !self.is_cluster_replaced()
+    }
+
+    /// Whether the call has failed because all endpoints belong to another cluster than the one
+    /// that the client was using; see [`Client::cluster_id`](crate::Client::cluster_id).
+    pub fn is_cluster_replaced(&self) -> bool {
+        let (Self::Unreachable(reason) | Self::Unknown(reason)) = self else { return false };
+        reason.starts_with(CLUSTER_REPLACED)
+    }
+
+    /// Removes the promise that nothing was applied, because an earlier request of the call may
+    /// have been.
+    pub(crate) fn after_ambiguous_attempt(self) -> Self {
+        match self {
+            Self::Unreachable(reason) => Self::Unknown(reason),
+            Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED => {
+                Self::Unknown(format!("{CERTIFICATE_REJECTED}{}", problem.detail))
+            }
+            error => error,
+        }
     }
 
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
@@ -143,9 +174,19 @@ impl ClientError {
         matches!(self, Self::Refused(problem) if problem.title.ends_with(MAY_BE_TOO_OLD))
     }
 
-    /// Whether retries cannot succeed with the current client certificate.
+    /// Whether retries cannot succeed with the current client certificate, whatever the outcome.
     pub(crate) fn is_certificate_rejected(&self) -> bool {
-        matches!(self, Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED)
+        match self {
+            Self::Refused(problem) => problem.kind == CERTIFICATE_REFUSED,
+            Self::Unknown(reason) => reason.starts_with(CERTIFICATE_REJECTED),
+            Self::Unreachable(_) | Self::Insecure(_) | Self::Protocol(_) => false,
+        }
+    }
+
+    /// Whether the nodes rejected the client's access token or certificate.
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        matches!(self, Self::Refused(problem) if problem.status == 401)
+            || self.is_certificate_rejected()
     }
 }
 
@@ -157,7 +198,9 @@ impl fmt::Display for ClientError {
             // force release verbatim, and older nodes escape less.
             Self::Refused(problem) => f.write_str(&escape_line(&problem.detail)),
             // A node did respond, and its reason already says why it could not serve the request.
-            Self::Unreachable(reason) if self.is_overloaded() || self.is_not_upgraded() => {
+            Self::Unreachable(reason)
+                if self.is_overloaded() || self.is_not_upgraded() || self.is_cluster_replaced() =>
+            {
                 f.write_str(reason)
             }
             // The problem is in this process, so the message must not blame the nodes.

@@ -38,7 +38,8 @@ pub trait Host: Send + Sync {
     fn timer_runtime(&self) -> Option<Handle>;
 }
 
-/// Receives the addresses of a name. Their ports are 0.
+/// Receives the addresses of a name. Their ports are 0. An error of the kind `NotFound` means that
+/// the name does not exist, or has no address.
 pub type FinishLookup = Box<dyn FnOnce(io::Result<Vec<SocketAddr>>) + Send>;
 
 /// The lookup state of each host name. A channel notifies at the end of each lookup.
@@ -48,8 +49,10 @@ pub struct DnsCache(pub(crate) Mutex<BTreeMap<String, watch::Sender<CacheEntry>>
 /// The lookup state of one host name.
 #[derive(Default)]
 pub(crate) struct CacheEntry {
-    /// The result of the last successful lookup. The ports are 0.
+    /// The result of the last lookup to which a name server has responded. The ports are 0.
     pub(crate) addresses: Vec<SocketAddr>,
+    /// When the last lookup has finished, as time since boot. `None` if it has failed.
+    pub(crate) confirmed_at: Option<Duration>,
     /// The reason of the last failed lookup.
     pub(crate) error: Option<String>,
     pub(crate) is_lookup_running: bool,
@@ -99,7 +102,7 @@ impl Host for SystemHost {
     /// delay the shutdown of the runtime.
     fn start_lookup(&self, name: &str, finish: FinishLookup) -> io::Result<()> {
         let name = name.to_owned();
-        let look_up = move || finish((name.as_str(), 0).to_socket_addrs().map(Vec::from_iter));
+        let look_up = move || finish(look_up(&name));
         match std::thread::Builder::new().name("oarlock-dns".to_owned()).spawn(look_up) {
             Ok(_) => Ok(()),
             Err(error) => {
@@ -116,6 +119,28 @@ impl Host for SystemHost {
     fn timer_runtime(&self) -> Option<Handle> {
         static TIMERS: LazyLock<Option<Handle>> = LazyLock::new(start_timer_runtime);
         TIMERS.clone()
+    }
+}
+
+/// The texts of `EAI_NONAME` and `EAI_NODATA` in glibc, musl and macOS. The standard library passes
+/// on only the text of such an error.
+const NO_SUCH_NAME: [&str; 6] = [
+    "Name or service not known",
+    "No address associated with hostname",
+    "Name does not resolve",
+    "Name has no usable address",
+    "nodename nor servname provided, or not known",
+    "No address associated with nodename",
+];
+
+/// Resolves a name with the system's resolver, which blocks.
+fn look_up(name: &str) -> io::Result<Vec<SocketAddr>> {
+    match (name, 0).to_socket_addrs() {
+        Ok(addresses) => Ok(addresses.collect()),
+        Err(error) if NO_SUCH_NAME.iter().any(|text| error.to_string().ends_with(text)) => {
+            Err(io::Error::new(io::ErrorKind::NotFound, error))
+        }
+        Err(error) => Err(error),
     }
 }
 

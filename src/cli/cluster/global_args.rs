@@ -38,10 +38,13 @@ const HEADING: &str = "Options of all commands";
 // The environment variables are read here because clap would treat an empty one as a value.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GlobalArgs {
-    /// Addresses of one or more nodes, separated by commas: HOST:PORT, or a URL with an optional path prefix [env: `OARLOCK_ENDPOINTS`]
+    /// Addresses of one or more nodes, separated by commas: HOST:PORT, or a URL with an optional path prefix. Without
+    /// this flag, `OARLOCK_CLUSTER` can name the only cluster to use, by its ID [env: `OARLOCK_ENDPOINTS`]
     /// [default: 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420]
     #[arg(long = "endpoint", alias = "endpoints", value_name = "HOST:PORT", global = true, help_heading = HEADING)]
     endpoints: Vec<String>,
+    #[arg(skip)]
+    has_default_endpoints: bool,
     /// Time limit of a request, excluding --wait; for `watch`, the time limit for reconnecting
     #[arg(long, default_value = "15s", value_parser = duration::parse, global = true, help_heading = HEADING)]
     timeout: Duration,
@@ -183,6 +186,11 @@ impl GlobalArgs {
     /// Resolves the endpoints and loads the credentials. The client reloads the credentials when it
     /// needs to, so that they can be rotated while a command runs.
     pub(crate) fn with_credentials(mut self) -> Result<Self, CliError> {
+        // `OARLOCK_CLUSTER` describes the endpoints of the environment, and not those of a flag.
+        let cluster = variable("OARLOCK_CLUSTER").filter(|_| self.endpoints.is_empty());
+        self.has_default_endpoints =
+            self.endpoints.is_empty() && variable("OARLOCK_ENDPOINTS").is_none();
+
         let (source, endpoint_list) = if !self.endpoints.is_empty() {
             ("--endpoint", self.endpoints.join(","))
         } else if let Some(endpoint_list) = variable("OARLOCK_ENDPOINTS") {
@@ -208,7 +216,11 @@ impl GlobalArgs {
                 "a client certificate requires TLS: add --ca FILE, or use https:// endpoints",
             ));
         }
-        let identity = self.with_id_token(files.identity(&self)?)?;
+        let mut identity = self.with_id_token(files.identity(&self)?)?;
+        if let Some(cluster) = cluster {
+            let invalid = |error| CliError::usage(format!("OARLOCK_CLUSTER: {error}"));
+            identity = identity.with_cluster(cluster.parse().map_err(invalid)?);
+        }
 
         // A token file can be briefly empty while it is rewritten. With `had_token`, a reload then
         // keeps the previous token.
@@ -382,6 +394,17 @@ impl GlobalArgs {
             warn(
                 "OARLOCK_ACCESS_TOKEN is ignored, because OARLOCK_TOKEN_FILE is also set; unset \
                  one of them",
+            );
+        }
+    }
+
+    /// Warns if a caller with a credential has no endpoints, as can happen under cron, and `client`
+    /// has reached a local cluster that sends no ID.
+    pub(crate) fn warn_of_dev_cluster(&self, client: &Client) {
+        if self.has_default_endpoints && !self.is_anonymous() && client.cluster_id().is_none() {
+            warn(
+                "OARLOCK_ENDPOINTS is not set, so the lock is from a cluster on this host, which \
+                 may be `oarlock dev`; set OARLOCK_ENDPOINTS or --endpoint",
             );
         }
     }

@@ -410,6 +410,20 @@ pub(crate) async fn report_unused(client: &Client, lease_ids: Vec<String>) {
     }
 }
 
+/// Releases the leases of a grant that cannot be used, and fails unless another attempt is due. The
+/// process then exits, so an unfinished release gets a little more time.
+pub(crate) async fn discard_grant(
+    client: &Client,
+    leases: &[Lease],
+    error: ClientError,
+) -> Result<(), ClientError> {
+    let result = client.discard_grant(leases, error).await;
+    if result.is_err() {
+        let _ = timeout(REPORT_TIMEOUT, client.given_back()).await;
+    }
+    result
+}
+
 /// Releases each lease, even after a failure. Returns true if all are known to have ended.
 async fn release_all(client: &Client, lease_ids: Vec<String>) -> bool {
     report_unused(client, lease_ids.clone()).await;

@@ -244,6 +244,10 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(_) if error.is_overloaded() => Self::unreachable(format!(
                 "{error}; the request was not applied: try again later, or run `oarlock doctor`"
             )),
+            // Whatever the old cluster has done, no command can check it any more.
+            ClientError::Unknown(_) if error.is_cluster_replaced() => {
+                Self::unknown(format!("{error}; run `oarlock status`"))
+            }
             // The address does not speak HTTP, like the port on which the nodes talk to each
             // other.
             ClientError::Unreachable(ref reason) if is_peer_port(reason) => {

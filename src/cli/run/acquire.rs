@@ -374,8 +374,9 @@ impl RunArgs {
         mut request: LockRequest,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
-            *context;
+        let AcquireContext { wait_until, stop_before, terminal, probe, withdrawn, .. } = *context;
+        let sender = &sender.for_acquire(wait_until);
+        let client = &context.client.for_acquire(wait_until);
         let mut had_late_grant = false;
         let mut superseded_by = None;
         loop {
@@ -442,10 +443,14 @@ impl RunArgs {
                 // record a successful run.
                 return Err(unstarted_tick(error));
             }
+
             // The failure report keeps the release from counting as a successful run.
-            // `discard_grant` releases the leases, and fails unless another attempt is due.
-            waiting::report_unused(client, lease_ids_of(&unused_leases)).await;
-            client.discard_grant(&unused_leases, error, wait_until).await?;
+            let mut reported = unused_leases.clone();
+            if client.retries_after(&error) {
+                omit_joined(client, &request, &mut reported).await;
+            }
+            waiting::report_unused(context.client, lease_ids_of(&reported)).await;
+            waiting::discard_grant(client, &unused_leases, error).await?;
             had_late_grant = true;
         }
     }
@@ -457,18 +462,31 @@ impl RunArgs {
         failure: AcquireError,
         had_late_grant: bool,
     ) -> CliError {
+        // With `--if-held skip`, a rejection would count as a job that someone else does.
+        if had_late_grant && let Some(error) = failure.error.after_late_grant() {
+            return CliError::unknown(error.to_string());
+        }
+
         // The lock may have been granted, but without a lease id this process cannot release it.
-        if let ClientError::Unknown(reason) = &failure.error {
+        if let ClientError::Unknown(reason) = &failure.error
+            && !failure.error.is_cluster_replaced()
+        {
             let ttl = span(self.ttl);
             let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
             return CliError::unknown(message);
         }
-
-        // With `--if-held skip`, the rejection would count as a job that someone else does.
-        if had_late_grant && let Some(error) = failure.error.after_late_grant() {
-            return CliError::unknown(error.to_string());
-        }
         request.to_error(failure)
+    }
+}
+
+/// Removes the leases that have joined another grant of the named holder. A failure would stay with
+/// that grant even if the next attempt succeeds. If the cluster does not tell, all leases stay.
+async fn omit_joined(client: &Client, request: &LockRequest, leases: &mut Vec<Lease>) {
+    if let Some(holder_name) = &request.holder
+        && !leases.is_empty()
+        && let Ok(others) = OtherLeases::read(&client.holder(holder_name), leases).await
+    {
+        leases.retain(|own| others.on(&own.lock).all(|other| other.lease.token != own.token));
     }
 }
 

@@ -348,7 +348,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     program::check(&args.command)?;
     let mut setup = RunSetup::new()?;
 
-    let client = globals.client();
+    let client = globals.client().bound_to_cluster();
     let mut context = AcquireContext {
         client: &client,
         wait_until: since_boot().saturating_add(args.wait),
@@ -365,6 +365,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
         Err(error) => return Err(args.exit_without_lock(&client, error).await),
     };
     let acquired_at = since_boot();
+    globals.warn_of_dev_cluster(&client);
     // `--give-way newer` stops the command when a higher build number waits for the lock, so it
     // needs the grant's number. Below feature level 8, the grant may have none.
     args.options.build = build;

@@ -80,6 +80,7 @@ impl<'a> Retrier<'a> {
 /// Whether a later attempt may succeed.
 fn is_temporary(error: &ClientError) -> bool {
     match error {
+        _ if error.is_cluster_replaced() => false,
         // A quota may have room later.
         ClientError::Refused(problem) => matches!(problem.status, 408 | 429),
         // An expired ID token still renews the lease, so the retries would never end.

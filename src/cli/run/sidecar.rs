@@ -46,7 +46,7 @@ pub(super) async fn campaign(
     stop_before: Duration,
     probe: &Probe,
 ) -> CliError {
-    let client = globals.client();
+    let client = globals.client().bound_to_cluster();
     let readiness = &args.probe.readiness;
     let mut signals = Signals::register(&FORWARDED_SIGNALS);
     loop {

@@ -150,7 +150,8 @@ impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for PendingAcquire<'_, F> {
         let queued_leases = self.queued_leases.get_mut().unwrap_or_else(PoisonError::into_inner);
         let queued_leases = std::mem::take(queued_leases);
         let request = (self.copy_request)();
-        let cleanup = cancel_acquire(self.client().clone(), request, self.route, queued_leases);
+        let cleanup =
+            cancel_acquire(self.client.after_acquire(), request, self.route, queued_leases);
         self.client.spawn_cleanup(cleanup);
     }
 }

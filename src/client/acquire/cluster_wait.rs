@@ -31,7 +31,6 @@ use crate::transport::backoff::{Backoff, retry_after};
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
     AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, is_event_stream,
-    read_response,
 };
 use crate::transport::event_stream::{EventStream, StreamError};
 use crate::transport::hedge::{
@@ -120,13 +119,14 @@ impl Client {
     async fn acquire_with_reauth(
         &self,
         path: &str,
-        body: Bytes,
-        wait: Duration,
+        mut body: Bytes,
+        mut wait: Duration,
         on_queued: OnQueued<'_>,
         id_source: IdSource,
     ) -> Result<RawResponse, ClientError> {
         self.nodes.refresh_identity_if_due();
 
+        let wait_ends_at = end_of_wait(wait);
         let credentials = &self.nodes.credentials;
         let mut may_be_queued = false;
         let mut first_rejected_at = None;
@@ -140,9 +140,12 @@ impl Client {
                 self.copies.record_unresolved();
                 on_queued(queued);
             };
-            let result = self
+            let mut result = self
                 .acquire_with_current_identity(path, body.clone(), wait, &mut on_queued, id_source)
                 .await;
+            if may_be_queued {
+                result = result.map_err(ClientError::after_ambiguous_attempt);
+            }
             if !is_unauthenticated(&result) {
                 return result;
             }
@@ -150,7 +153,11 @@ impl Client {
             // If the credential expires during a wait, the request may still be queued, even if no
             // event has arrived. The cluster keeps a disconnected waiter for `GRACE_MS`, which
             // counts anew from this rejection.
-            if has_queued_event || result.as_ref().is_ok_and(|(_, body)| is_outcome_unknown(body)) {
+            let is_ambiguous = match &result {
+                Ok((_, body)) => is_outcome_unknown(body),
+                Err(error) => !may_be_queued && matches!(error, ClientError::Unknown(_)),
+            };
+            if has_queued_event || is_ambiguous {
                 may_be_queued = true;
                 self.copies.record_unresolved();
                 first_rejected_at = None;
@@ -163,19 +170,26 @@ impl Client {
             // fallback to the last JWT that the cluster accepted: if a newer JWT arrived during the
             // pause, it would cancel the fallback before it is tried.
             let is_replaced = self.nodes.replace_rejected_identity(generation).await;
-            if is_replaced && (is_first_rejection || credentials.is_falling_back()) {
-                continue;
-            }
+            let retries_at_once =
+                is_replaced && (is_first_rejection || credentials.is_falling_back());
 
             // Keep polling while the request is queued and its token file or certificate may still
             // be rotated. A refreshed ID token (from GitHub Actions) would not help, because it
             // stands for the credential that was just rejected.
             let may_rotate = credentials.can_change() && credentials.get().id_token.is_none();
             let may_succeed_later = is_replaced || (may_be_queued && may_rotate);
-            if !may_succeed_later || ms(rejected_for) >= GRACE_MS {
-                return result;
+            if !retries_at_once {
+                if !may_succeed_later || ms(rejected_for) >= GRACE_MS {
+                    return result;
+                }
+                sleep(ROTATION_POLL_INTERVAL).await;
             }
-            sleep(ROTATION_POLL_INTERVAL).await;
+
+            // The retry gets only the rest of the wait.
+            if let Some(wait_ends_at) = wait_ends_at {
+                wait = Duration::from_millis(remaining_wait_ms(wait_ends_at));
+                body = with_wait(&body, ms(wait))?;
+            }
         }
     }
 
@@ -206,12 +220,12 @@ impl Client {
             return Ok(response);
         }
 
-        let deadline = deadline_after(self.options.deadline.saturating_add(wait));
+        let deadline = self.deadline(wait);
         let mut hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
         request.wait_ends_at = end_of_wait(wait);
         hedge_config.wait_ends_at = request.wait_ends_at;
-        let mut attempt_log = AttemptLog::reporting_to(&self.copies);
+        let mut attempt_log = self.attempt_log();
         // `Resend` continues a named holder's wait. The node may still count the replaced wait
         // toward the quota, so a 429 is not final.
         attempt_log.replaces_wait = id_source == IdSource::Resend;
@@ -344,7 +358,15 @@ impl Client {
             // If the caller cancels the acquire before the last event, it may be queued or granted.
             // The log reports that when it is dropped, so the flag is set while the stream is read.
             let was_ambiguous = std::mem::replace(&mut attempt_log.is_ambiguous, true);
-            let result = match timeout_at(deadline, last_event(&mut events, on_queued)).await {
+            let waiting = timeout_at(deadline, last_event(&mut events, on_queued));
+            let wait_end = tokio::select! {
+                biased;
+                reason = connection.binding.ended() => {
+                    return Err(attempt_log.error_with(reason.to_owned()));
+                }
+                wait_end = waiting => wait_end,
+            };
+            let result = match wait_end {
                 Ok(result) => result.and_then(|response| self.classify(response)),
                 Err(_elapsed) => {
                     Err(AttemptError::Ambiguous("no response by the end of the wait".to_owned()))
@@ -383,7 +405,9 @@ impl Client {
                 Err(AttemptError::Busy((status, body))) if attempt_log.is_quota_final() => {
                     return Err(response_error(status, &body));
                 }
-                Err(busy @ AttemptError::Busy(_)) => attempt_log.add(node, busy.to_string()),
+                Err(error @ (AttemptError::Busy(_) | AttemptError::Foreign(..))) => {
+                    attempt_log.add(node, error.to_string());
+                }
             }
 
             // Prefer another node. The request id is the same, so the queue position is kept.
@@ -431,7 +455,7 @@ impl Client {
         // A node that has too many streams open responds with 429 or 503. Any other response is the
         // result of the acquire itself. So is a 429 for the request rate, which has a
         // `retry_after`: a plain request would be rejected too.
-        let (status, body) = read_response(response).await?;
+        let (status, body) = connection.read(response, request.is_success_body).await?;
         let may_be_at_stream_limit =
             matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
                 && retry_after(status, &body).is_none();

@@ -74,6 +74,7 @@ impl Client {
         on_queued: OnQueued<'_>,
     ) -> Result<TimedResponse, ClientError> {
         let EncodedAcquire { path, mut body, mut wait, id_source, key } = acquire;
+        let client = self.bound();
 
         // The process has a limited number of connections for waits, and a ticket is a place in the
         // queue for one. It keeps the connection until this function returns. A request without a
@@ -89,7 +90,7 @@ impl Client {
             && ticket.action() != Some(WaitAction::Connect)
         {
             let deadline = deadline_after(wait);
-            match Box::pin(self.wait_locally(path, &body, ticket, deadline)).await? {
+            match Box::pin(client.wait_locally(path, &body, ticket, deadline)).await? {
                 LocalOutcome::Finished(response) => return Ok(response),
                 LocalOutcome::Connected { is_ambiguous } => was_ambiguous = is_ambiguous,
             }
@@ -101,12 +102,9 @@ impl Client {
         }
 
         let sent_at = since_boot();
-        match self.acquire_in_cluster(path, body, wait, on_queued, id_source).await {
+        match client.acquire_in_cluster(path, body, wait, on_queued, id_source).await {
             Ok(response) => Ok((response, sent_at)),
-            // `Unreachable` promises that nothing was applied, but an earlier poll may have been.
-            Err(ClientError::Unreachable(reason)) if was_ambiguous => {
-                Err(ClientError::Unknown(reason))
-            }
+            Err(error) if was_ambiguous => Err(error.after_ambiguous_attempt()),
             Err(error) => Err(error),
         }
     }
@@ -143,7 +141,7 @@ impl Client {
                 }
                 Err(error) => {
                     is_ambiguous |= matches!(error, ClientError::Unknown(_));
-                    Err(error)
+                    Err(if is_ambiguous { error.after_ambiguous_attempt() } else { error })
                 }
             };
 
@@ -156,9 +154,7 @@ impl Client {
             // Like a wait in the cluster's queue, a local wait outlasts an outage.
             let keeps_waiting = match &result {
                 Ok(response) => is_resolved_by_waiting(response),
-                Err(error) => {
-                    matches!(error, ClientError::Unreachable(_) | ClientError::Unknown(_))
-                }
+                Err(error) => error.is_outage(),
             };
             if !keeps_waiting {
                 return Ok(LocalOutcome::Finished((result?, sent_at)));
@@ -188,14 +184,7 @@ impl Client {
         last_poll: Result<RawResponse, ClientError>,
         is_ambiguous: bool,
     ) -> Result<TimedResponse, ClientError> {
-        let (status, body) = match last_poll {
-            Ok(rejection) => rejection,
-            // `Unreachable` promises that nothing was applied, but an earlier poll may have been.
-            Err(ClientError::Unreachable(reason)) if is_ambiguous => {
-                return Err(ClientError::Unknown(reason));
-            }
-            Err(error) => return Err(error),
-        };
+        let (status, body) = last_poll?;
 
         // Rewrite the rejection to the `wait-timeout` that a node would have sent; it already has
         // the holders and freezes. With status 200, `decode` parses the body instead of failing.

@@ -65,7 +65,9 @@ impl Client {
 
     /// Returns the metrics of the responding node in the Prometheus text format.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let request = ApiRequest::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
+        let mut request =
+            ApiRequest::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
+        request.is_success_body = |body| body.starts_with(b"# ");
         let (status, body) = self.execute(&request).await?;
         if !status.is_success() {
             return Err(response_error(status, &body));

@@ -4,6 +4,7 @@
 //! at another node, so that no event is lost or delivered twice. If that is impossible, the server
 //! responds with `revision-gone` or sends a `gap` event.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,9 +17,11 @@ use crate::error::{ClientError, response_error};
 use crate::net::url::{QUERY, parameter};
 use crate::stream::WatchEvent;
 use crate::transport::backoff::jitter;
+use crate::transport::binding::ClusterBinding;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, read_response, request_head,
+    AttemptError, ConnectionPurpose, HttpConnection, is_event_stream, request_head,
 };
+use crate::transport::copies::CopyTracker;
 use crate::transport::event_stream::{EventStream, StreamError, StreamEvent};
 use crate::transport::hedge::{AttemptContext, AttemptLog, HEDGE_DELAY, deadline_after, hedge};
 
@@ -32,6 +35,8 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(200);
 /// connection.
 pub struct Watch<'a> {
     client: &'a Client,
+    /// The cluster to which the revisions belong.
+    binding: Arc<ClusterBinding>,
     prefix: String,
     /// Whether `prefix` is the full name of the only lock to report.
     is_exact: bool,
@@ -75,6 +80,7 @@ impl Client {
     pub fn watch(&self, prefix: &str, from_revision: Option<u64>) -> Watch<'_> {
         Watch {
             client: self,
+            binding: self.binding(),
             prefix: prefix.to_owned(),
             is_exact: false,
             from_revision,
@@ -89,11 +95,6 @@ impl Client {
     pub fn watch_lock(&self, name: &str, from_revision: Option<u64>) -> Watch<'_> {
         Watch { is_exact: true, ..self.watch(name, from_revision) }
     }
-}
-
-/// Whether the nodes rejected the client's access token or certificate.
-fn is_unauthenticated(result: &Result<WatchStream, ClientError>) -> bool {
-    matches!(result, Err(ClientError::Refused(problem)) if problem.status == 401)
 }
 
 /// Whether an event belongs in the watch of the single lock `name`. Nodes match only by prefix.
@@ -112,7 +113,8 @@ fn concerns(event: &StreamEvent, name: &str) -> bool {
 
 impl Watch<'_> {
     /// Returns the next event, waiting indefinitely while nodes respond. Fails if no node responds
-    /// within the deadline, measured from when the stream breaks. This is cancel-safe.
+    /// within the deadline, measured from when the stream breaks, and if the client changes
+    /// [its cluster](Client::cluster_id). This is cancel-safe.
     pub async fn next(&mut self) -> Result<StreamEvent, ClientError> {
         loop {
             if let Some(event) = self.advance().await? {
@@ -174,6 +176,24 @@ impl Watch<'_> {
     /// `None` lets a caller read the current state once the stream is open, so that no change falls
     /// in between, and then call this again.
     pub(crate) async fn advance(&mut self) -> Result<Option<StreamEvent>, ClientError> {
+        let binding = Arc::clone(&self.binding);
+        let reason = tokio::select! {
+            biased;
+            reason = binding.ended() => reason.to_owned(),
+            result = self.read_event() => match binding.end_reason() {
+                Some(reason) => reason.to_owned(),
+                None => return result,
+            },
+        };
+
+        // The client has changed its cluster. If the caller continues after the error, the watch
+        // starts again there, where the old revisions have no meaning.
+        let restarted = self.client.watch(&self.prefix, None);
+        *self = Self { is_exact: self.is_exact, has_gap: true, ..restarted };
+        Err(ClientError::Unreachable(reason))
+    }
+
+    async fn read_event(&mut self) -> Result<Option<StreamEvent>, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {
                 self.stream = Some(self.connect().await?);
@@ -213,8 +233,11 @@ impl Watch<'_> {
 
     /// Opens a stream at any node, with another identity if the nodes reject the current one.
     async fn connect(&self) -> Result<WatchStream, ClientError> {
+        let is_rejected = |result: &Result<WatchStream, ClientError>| {
+            result.as_ref().is_err_and(ClientError::is_unauthenticated)
+        };
         self.client
-            .retry_unauthenticated(|| self.connect_with_current_identity(), is_unauthenticated)
+            .retry_unauthenticated(|| self.connect_with_current_identity(), is_rejected)
             .await
     }
 
@@ -224,7 +247,7 @@ impl Watch<'_> {
         let mut hedge_config =
             self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
         hedge_config.is_local = true;
-        let mut attempt_log = AttemptLog::default();
+        let mut attempt_log = AttemptLog::new(Arc::clone(&self.binding), CopyTracker::default());
 
         let (_node, result) =
             hedge(&self.client.nodes, hedge_config, &mut attempt_log, |context| {
@@ -243,8 +266,9 @@ impl Watch<'_> {
 
         // Hedging gives a new connection more time before it tries the same node again.
         send_state.record_new_connection();
+        let (purpose, binding) = (ConnectionPurpose::Events, Arc::clone(&self.binding));
         let mut connection =
-            self.client.nodes.open(node, attempts_in_flight, ConnectionPurpose::Events).await?;
+            self.client.nodes.open(node, attempts_in_flight, purpose, binding).await?;
 
         let prefix = utf8_percent_encode(&self.prefix, QUERY);
         let from_revision = parameter("from_revision", self.from_revision);
@@ -257,7 +281,7 @@ impl Watch<'_> {
         }
 
         let response = connection.send(head, &Bytes::new(), &send_state).await?;
-        if response.status().is_success() {
+        if is_event_stream(&response) {
             let events = EventStream::new(response.into_body());
             let stream = WatchStream { node, _connection: connection, events };
             return Ok(OpenResult::Opened(Box::new(stream)));
@@ -265,9 +289,11 @@ impl Watch<'_> {
 
         // Every node would return the same client error, but another node may not have this node's
         // server error.
-        let (status, body) = self.client.classify(read_response(response).await?)?;
+        let is_success_body = |_: &[u8]| false;
+        let response = connection.read(response, is_success_body).await?;
+        let (status, body) = self.client.classify(response)?;
         let error = response_error(status, &body);
-        if status.is_client_error() {
+        if !status.is_server_error() {
             Ok(OpenResult::Rejected(error))
         } else {
             Err(AttemptError::NotApplied(error.to_string()))
@@ -305,7 +331,8 @@ mod tests {
                 requests.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
                 let Step::SendsEvent(revision, silence) = step else { continue };
                 let event = format!(
-                    "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nid: {revision}\nevent: released\ndata: {{}}\n\n"
+                    "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n\
+                     id: {revision}\nevent: released\ndata: {{}}\n\n"
                 );
                 stream.write_all(event.as_bytes()).await.expect("the write succeeds");
                 sleep(silence).await;

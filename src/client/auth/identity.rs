@@ -16,6 +16,7 @@ use crate::net::dial::Connector;
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::Proxy;
 use crate::net::tls::{self, Certified};
+use crate::wire::ClusterId;
 
 /// Callback that loads the current identity, or returns `None` if it is unavailable.
 pub(crate) type IdentitySource = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
@@ -34,6 +35,10 @@ pub struct Identity {
     /// Allows sending the token to remote hosts in plaintext.
     allows_plaintext: bool,
     pub(crate) proxy: Option<Proxy>,
+    /// The cluster that the user has named.
+    cluster: Option<ClusterId>,
+    /// The only endpoints to which `cluster` applies, if it comes from the environment.
+    cluster_endpoints: Option<Arc<[String]>>,
     /// Replaces the network in tests.
     pub(crate) in_memory: Option<Connector>,
     /// Reloads the identity; see [`Identity::renewed_by`].
@@ -154,6 +159,24 @@ impl Identity {
     pub fn with_proxy(mut self, url: &str) -> Result<Self, BadIdentity> {
         self.proxy = if text::value(url).is_empty() { None } else { Some(Proxy::parse(url)?) };
         Ok(self)
+    }
+
+    /// Names the cluster in advance. The client then uses only this cluster and those that are
+    /// restored from it, even for its first request, and never changes to another.
+    #[must_use]
+    pub fn with_cluster(self, cluster: ClusterId) -> Self {
+        Self { cluster: Some(cluster), cluster_endpoints: None, ..self }
+    }
+
+    /// Like [`Identity::with_cluster`], but only for a client with exactly these endpoints.
+    pub(crate) fn with_cluster_at(self, cluster: ClusterId, endpoints: &[String]) -> Self {
+        Self { cluster: Some(cluster), cluster_endpoints: Some(endpoints.into()), ..self }
+    }
+
+    /// Returns the cluster that the user has named for a client with these endpoints.
+    pub(crate) fn cluster_at(&self, endpoints: &[String]) -> Option<ClusterId> {
+        let applies = self.cluster_endpoints.as_deref().is_none_or(|named| named == endpoints);
+        self.cluster.filter(|_| applies)
     }
 
     /// Enables TLS and trusts only the node that presents this certificate (PEM), at any address.

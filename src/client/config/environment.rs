@@ -16,6 +16,7 @@ impl Options {
     /// | variable | content |
     /// |---|---|
     /// | `OARLOCK_ENDPOINTS` | endpoints, separated by commas |
+    /// | `OARLOCK_CLUSTER` | see [`Identity::with_cluster`]; it does not apply if you replace the endpoints afterwards |
     /// | `OARLOCK_TOKEN_FILE`, or else `OARLOCK_ACCESS_TOKEN` | the file with an access token or JWT, or the token itself |
     /// | `OARLOCK_AUDIENCE` | in GitHub Actions, instead of a token: see [`Identity::with_audience`], which blocks |
     /// | `OARLOCK_CA` | the CA certificate, as a path or as PEM text |
@@ -48,7 +49,14 @@ impl Options {
                           OARLOCK_TOKEN_FILE; set only one of them";
             return Err(BadIdentity(advice.to_owned()));
         }
-        let identity = identity.with_audience(&audience.unwrap_or_default())?;
+        let mut identity = identity.with_audience(&audience.unwrap_or_default())?;
+
+        if let Some(cluster) = variable("OARLOCK_CLUSTER") {
+            let cluster = cluster
+                .parse()
+                .map_err(|error| BadIdentity(format!("OARLOCK_CLUSTER: {error}")))?;
+            identity = identity.with_cluster_at(cluster, &options.endpoints);
+        }
 
         // A file can be briefly invalid or empty while it is rewritten. The client then keeps its
         // current identity.

@@ -254,13 +254,14 @@ impl LockBuilder {
     /// [`Client::given_back`] waits for.
     pub async fn acquire(mut self) -> Result<LockGuard, ClientError> {
         let deadline = since_boot().saturating_add(self.wait);
+        self.client = self.client.for_acquire(deadline);
 
         // A wait can end in the cluster before the deadline, and then continues with a new request.
         let mut remaining = deadline.saturating_sub(since_boot());
         let mut had_late_grant = false;
         loop {
             let wait = remaining.min(Duration::from_millis(LONG_WAIT_MS_MAX));
-            let result = self.acquire_with_new_request(wait, deadline).await;
+            let result = self.acquire_with_new_request(wait).await;
 
             remaining = deadline.saturating_sub(since_boot());
             match result {
@@ -283,11 +284,10 @@ impl LockBuilder {
 
     /// Sends one acquire with a new request id, and wraps its grant in a guard. Returns `None` if
     /// the grant was already lost when it arrived (a late grant) and there is time for the caller
-    /// to try again. `wait` is this request's part of the whole wait, which ends at `wait_until`.
+    /// to try again. `wait` is this request's part of the whole wait.
     async fn acquire_with_new_request(
         &mut self,
         wait: Duration,
-        wait_until: Duration,
     ) -> Result<Option<LockGuard>, ClientError> {
         let request = self.new_request(wait);
 
@@ -326,7 +326,7 @@ impl LockBuilder {
                 let leases_to_release = &[];
                 return self
                     .client
-                    .discard_grant(leases_to_release, failure.error, wait_until)
+                    .discard_grant(leases_to_release, failure.error)
                     .await
                     .map(|()| None);
             }
@@ -338,7 +338,7 @@ impl LockBuilder {
         let (client, leases) = (&self.client, granted.leases);
         let result = match client.confirm_grant(&leases, lease_deadline, self.stop_before).await {
             Ok(trust) => Ok(Some(client.start_guard(leases, trust, self.stop_before))),
-            Err(error) => client.discard_grant(&leases, error, wait_until).await.map(|()| None),
+            Err(error) => client.discard_grant(&leases, error).await.map(|()| None),
         };
         pending.disarm();
         result

@@ -94,7 +94,8 @@ impl Client {
         stop_before: Option<Duration>,
     ) -> LockGuard {
         let lease_ids = lease_ids_of(&leases);
-        let (keep_alive, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
+        let client = self.after_acquire();
+        let (keep_alive, state) = KeepAlive::new(client.clone(), lease_ids, trust, stop_before);
         let (release_sender, release_receiver) = oneshot::channel();
         // Only a test cluster pushes revocations, which the task matches by fencing token.
         let fencing_tokens = leases.iter().map(|lease| lease.token).collect();
@@ -103,7 +104,7 @@ impl Client {
         // `HeldGuard` registers the grants, so that an error can say that this process holds the
         // lock.
         LockGuard {
-            client: self.clone(),
+            client,
             _held_guard: HeldGuard::new(&leases),
             leases,
             state,
@@ -152,8 +153,9 @@ impl LockGuard {
             return false;
         }
 
-        // The keep-alive task reports nothing while its runtime is blocked, so check the clock too.
-        !state.is_overdue()
+        // The keep-alive task reports nothing while its runtime is blocked, so check the clock and
+        // the cluster too.
+        !state.is_overdue() && self.client.binding().end_reason().is_none()
     }
 
     /// Reports other clients that wait for these locks, so that the application can yield. The

@@ -252,9 +252,11 @@ impl KeepAlive {
         // A real cluster does not notify a holder, so a failed renewal reveals the loss.
         // `until_revoked` completes only with the test cluster of `testing`, which reports a force
         // release at once.
+        let binding = self.client.binding();
         let until_lost = async {
             tokio::select! {
                 biased;
+                reason = binding.ended() => Loss::NotRenewed(reason.to_owned()),
                 loss = self.until_revoked(&tokens) => loss,
                 loss = self.renew_until_lost() => loss,
             }
@@ -370,8 +372,7 @@ impl KeepAlive {
                 // reported the loss, and a late response must not undo that.
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
-                    let hint = client.quorum_hint().unwrap_or("no node responded");
-                    let reason = last_error.unwrap_or_else(|| hint.to_owned());
+                    let reason = last_error.unwrap_or_else(|| describe_silence(&client));
                     return Err(self.state.borrow().loss_by_timeout(reason));
                 }
                 result = renewal => result,
@@ -392,6 +393,16 @@ impl KeepAlive {
                 return Err(Loss::NotRenewed(error.to_string()));
             }
         }
+    }
+}
+
+/// Says why a renewal that is still in progress has had no final response.
+fn describe_silence(client: &Client) -> String {
+    match (client.quorum_hint(), client.binding().last_foreign()) {
+        (Some(hint), Some(foreign)) => format!("{hint}; at another address, {foreign}"),
+        (Some(hint), None) => hint.to_owned(),
+        (None, Some(foreign)) => foreign.to_string(),
+        (None, None) => "no node responded".to_owned(),
     }
 }
 

@@ -4,14 +4,14 @@
 //! or a slow response can use it up. Such a grant is renewed first. If the lock counts as lost even
 //! then, it is a *late grant*: a failed attempt, which the call releases before it tries again with
 //! a new request id. Once its wait plus the client's timeout has passed, the call fails with
-//! [`ClientError::Unknown`].
+//! [`ClientError::Unknown`]. That deadline, which [`Client::for_acquire`] sets, covers every request.
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::Client;
-use crate::clock::since_boot;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::lock::keep_alive::{counts_as_lost, lease_ids_of, release_all, renew_all};
@@ -39,8 +39,7 @@ impl Client {
             match renewal {
                 Ok((new_deadline, _waiter_for_these_locks)) => trust = new_deadline,
                 // A grant with enough time left survives an outage, as any held lock does.
-                Err(ClientError::Unreachable(_) | ClientError::Unknown(_))
-                    if !counts_as_lost(trust, stop_before) => {}
+                Err(error) if error.is_outage() && !counts_as_lost(trust, stop_before) => {}
                 Err(error) => return Err(classify_failed_renewal(error)),
             }
         }
@@ -65,31 +64,38 @@ impl Client {
         self.confirm_grant(leases, trust, None).await
     }
 
+    /// Whether an acquire whose grant cannot be used because of `error` makes another attempt. Only
+    /// a late grant is worth one. The client must come from [`Client::for_acquire`].
+    #[doc(hidden)]
+    pub fn retries_after(&self, error: &ClientError) -> bool {
+        error.is_late_grant()
+            && self.acquire_deadline.is_some_and(|deadline| Instant::now() + RETRY_DELAY < deadline)
+    }
+
     /// Releases the leases of a grant that cannot be used because of `error`. Returns `Ok` if the
-    /// caller must acquire again, and otherwise the caller's error. `wait_until` is the end of the
-    /// caller's wait, as time since boot.
+    /// caller must acquire again, and otherwise the caller's error. At the deadline of the acquire,
+    /// the release continues in the background; see [`Client::given_back`].
     #[doc(hidden)]
     pub async fn discard_grant(
         &self,
         leases: &[Lease],
         error: ClientError,
-        wait_until: Duration,
     ) -> Result<(), ClientError> {
-        // Only a late grant, whose lock was already lost when it arrived, is worth another attempt.
-        // For any other error, zero puts the time for retries in the past. The request timeout
-        // (`options.deadline`) is added, so that an acquire without a wait is retried too.
-        let retry_until = if error.is_late_grant() {
-            wait_until.saturating_add(self.options.deadline)
-        } else {
-            Duration::ZERO
-        };
+        // If the release fails, the locks are free after their TTL.
+        let (client, lease_ids) = (self.after_acquire(), lease_ids_of(leases));
+        let (result_sender, result_receiver) = oneshot::channel();
+        self.spawn_cleanup(async move {
+            let _ = result_sender.send(release_all(&client, &lease_ids).await);
+        });
 
         // Another attempt must not overtake the release, or the caller's own lease would block it.
-        // If the release fails, the locks are free after their TTL.
-        let time_limit = retry_until.saturating_sub(since_boot()).max(RELEASE_TIMEOUT);
-        let _ = timeout(time_limit, release_all(self, &lease_ids_of(leases))).await;
+        let mut wait_until = self.deadline(Duration::ZERO);
+        if !error.is_late_grant() {
+            wait_until = wait_until.min(Instant::now() + RELEASE_TIMEOUT);
+        }
+        let _ = timeout_at(wait_until, result_receiver).await;
 
-        if since_boot() < retry_until {
+        if self.retries_after(&error) {
             sleep(jitter(RETRY_DELAY)).await;
             return Ok(());
         }
@@ -124,8 +130,7 @@ fn classify_failed_renewal(error: ClientError) -> ClientError {
             matches!(problem.kind.as_str(), "lease-gone" | "lease-unknown")
                 && problem.how.as_deref() != Some("released")
         }
-        ClientError::Unreachable(_) | ClientError::Unknown(_) => true,
-        ClientError::Insecure(_) | ClientError::Protocol(_) => false,
+        _ => error.is_outage(),
     };
     if is_late { ClientError::late_grant(&format!("its renewal failed: {error}")) } else { error }
 }

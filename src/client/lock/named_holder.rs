@@ -139,6 +139,7 @@ impl HolderClient {
     ) -> Result<(Leases, Trust), AcquireError> {
         let mut remaining_ms = request.request.wait_ms.unwrap_or_default();
         let deadline = since_boot().saturating_add(Duration::from_millis(remaining_ms));
+        let client = self.client.for_acquire(deadline);
 
         // A request that drops out of the queue during an outage is queued again. Not so with the
         // caller's own id: the ended lease may then be the result of an earlier call.
@@ -166,11 +167,11 @@ impl HolderClient {
             // needless, because JWTs need that level, and harmful, because an expired JWT could not
             // start a new request.
             let must_resend =
-                remaining_ms > WAIT_MS_MAX && !self.client.nodes.credentials.get().has_jwt();
+                remaining_ms > WAIT_MS_MAX && !client.nodes.credentials.get().has_jwt();
             let resend_after = if must_resend { RESEND_AFTER } else { Duration::MAX };
 
             // Nothing cleans up after a timeout, so the next request finds the holder still queued.
-            let acquiring = self.client.acquire_all(&request, id_source, &mut on_queued);
+            let acquiring = client.acquire_all(&request, id_source, &mut on_queued);
             let result = timeout(resend_after, acquiring).await;
             // After a timeout, the node may still count the old wait toward the quota. `Resend`
             // makes the next request retry that rejection.
@@ -178,12 +179,12 @@ impl HolderClient {
             match result {
                 Ok(Ok((granted, trust))) => {
                     // No `LockGuard` renews these leases. Check that they are not lost already.
-                    match self.client.confirm_unguarded_grant(&granted.leases, trust).await {
+                    match client.confirm_unguarded_grant(&granted.leases, trust).await {
                         Ok(trust) => return Ok((granted, trust)),
                         // Other jobs of the holder may rely on the leases, so none is released.
                         Err(error) if may_queue_again => {
                             // With an empty list, `discard_grant` only fails if no retry is due.
-                            self.client.discard_grant(&[], error, deadline).await?;
+                            client.discard_grant(&[], error).await?;
                             had_late_grant = true;
                         }
                         Err(error) => return Err(error.into()),
@@ -192,7 +193,7 @@ impl HolderClient {
                 // The grant expired before a node could respond. `discard_grant` fails if there is
                 // no time for another attempt.
                 Ok(Err(failure)) if may_queue_again && failure.error.is_late_grant() => {
-                    self.client.discard_grant(&[], failure.error, deadline).await?;
+                    client.discard_grant(&[], failure.error).await?;
                     had_late_grant = true;
                 }
                 Ok(Err(failure)) => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::acquire::id_source::IdSource;
 use crate::client::Client;
-use crate::clock::ms;
+use crate::clock::{ms, since_boot};
 use crate::error::{AcquireError, ClientError};
 use crate::host::with_host;
 use crate::lease_deadline::Trust;
@@ -48,6 +48,7 @@ impl Client {
         name: impl Into<String>,
         every: Duration,
     ) -> Result<Option<LockGuard>, ClientError> {
+        let client = self.for_acquire(since_boot());
         let mut request = AcquireManyRequest {
             locks: vec![ClaimRequest { name: name.into(), ..ClaimRequest::default() }],
             ttl_ms: TtlMs::Ms(ms(TTL)),
@@ -62,7 +63,7 @@ impl Client {
 
         // Fail at once on a cluster that is too old, instead of retrying until it is upgraded.
         // A tick never queues, so the callback for queue positions is empty.
-        let mut result = self.without_upgrade_wait().acquire_locks(tick_request, |_| {}).await;
+        let mut result = client.without_upgrade_wait().acquire_locks(tick_request, |_| {}).await;
 
         // An older cluster has no ticks. A minimum hold time keeps the other starts out instead.
         let is_legacy = result.as_ref().is_err_and(|failure| failure.error.may_be_unsupported());
@@ -73,14 +74,14 @@ impl Client {
             // after a cancellation. `acquire_all` releases nothing.
             let id_source = IdSource::of(&mut request.request_id);
             let legacy_request = WithTerms { request, terms: options };
-            result = self.acquire_all(&legacy_request, id_source, |_| {}).await;
+            result = client.acquire_all(&legacy_request, id_source, |_| {}).await;
         }
 
         match result {
             Ok((granted, lease_deadline)) => {
                 // Start the guard, with the default notice of a loss (`None`). This fails with
                 // `Unknown` if the grant is already lost, and the tick is then used up.
-                match self.keep_for_job(granted.leases, lease_deadline, None).await {
+                match client.keep_for_job(granted.leases, lease_deadline, None).await {
                     Ok(guard) => Ok(Some(guard)),
                     Err(ClientError::Unknown(reason)) => Err(ClientError::Unknown(format!(
                         "{reason}; to run this tick, acquire the lock without `once`"

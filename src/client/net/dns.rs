@@ -2,12 +2,13 @@
 //!
 //! A lookup takes 5 s if the first name server is down, which is longer than a connection attempt
 //! may take, and it fails if all are down. The addresses have rarely changed then. A lookup
-//! therefore continues after its caller has timed out, and the last addresses of each name are kept.
+//! therefore continues after its caller has timed out, and the last addresses of each name are kept
+//! until a name server responds again. That includes the response that the name does not exist.
 //!
 //! At most one lookup per name runs at a time.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use oarlock_text::text;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::clock::since_boot;
 use crate::error::describe_io_error;
 use crate::host::{CacheEntry, with_host};
 
@@ -22,6 +24,20 @@ use crate::host::{CacheEntry, with_host};
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 
 impl CacheEntry {
+    fn replace_addresses(&mut self, addresses: Vec<SocketAddr>) {
+        if addresses.is_empty() {
+            self.error = Some("the name has no address".to_owned());
+        }
+
+        // A retry starts at the next address. If a name server rotates them too, the same address
+        // could be next each time, so the order stays while the addresses do.
+        let is_unchanged = addresses.len() == self.addresses.len()
+            && addresses.iter().all(|address| self.addresses.contains(address));
+        if !is_unchanged {
+            self.addresses = addresses;
+        }
+    }
+
     /// Says why the name has no address, or returns `None` if it has one.
     fn problem(&self, host: &str) -> Option<String> {
         if !self.addresses.is_empty() {
@@ -87,6 +103,22 @@ pub(crate) fn lookup_problem(address: &str) -> Option<String> {
     if was_looked_up { entry.problem(host) } else { None }
 }
 
+/// Returns the addresses of `host:port` if its latest lookup has succeeded, no earlier than `since`.
+/// Kept addresses do not count, because they may belong to another host by now.
+pub(crate) fn confirmed_addresses(address: &str, since: Duration) -> Vec<IpAddr> {
+    if let Ok(literal) = address.parse::<SocketAddr>() {
+        return vec![literal.ip()];
+    }
+    let Some((host, _port)) = split_name(address) else { return Vec::new() };
+
+    let sender = entry_of(host);
+    let entry = sender.borrow();
+    if entry.confirmed_at.is_none_or(|confirmed_at| confirmed_at < since) {
+        return Vec::new();
+    }
+    entry.addresses.iter().map(SocketAddr::ip).collect()
+}
+
 /// Splits `host:port`. Returns `None` if there is no port, or if the host is an IP address.
 fn split_name(address: &str) -> Option<(&str, u16)> {
     if address.parse::<SocketAddr>().is_ok() {
@@ -118,14 +150,19 @@ pub(crate) fn finish_lookup(host: &str, result: io::Result<Vec<SocketAddr>>) {
     publish(&entry_of(host), result);
 }
 
-/// Publishes the result of a lookup. After a failure, the old addresses stay.
+/// Publishes the result of a lookup. If no name server has responded, the old addresses stay.
 fn publish(entry: &watch::Sender<CacheEntry>, result: io::Result<Vec<SocketAddr>>) {
     entry.send_modify(|entry| {
         entry.is_lookup_running = false;
+        entry.confirmed_at = result.is_ok().then(since_boot);
         match result {
-            Ok(addresses) if !addresses.is_empty() => entry.addresses = addresses,
-            Ok(_) => entry.error = Some("the name has no address".to_owned()),
-            Err(error) => entry.error = Some(describe_io_error(&error)),
+            Ok(addresses) => entry.replace_addresses(addresses),
+            Err(error) => {
+                if error.kind() == io::ErrorKind::NotFound {
+                    entry.addresses.clear();
+                }
+                entry.error = Some(describe_io_error(&error));
+            }
         }
     });
 }
@@ -169,6 +206,26 @@ mod tests {
         let finish = async { finish_lookup(host, Ok(addresses("127.0.0.2:0"))) };
         let (resolved, ()) = tokio::join!(biased; resolve("moved.invalid:7", LIMIT), finish);
         assert_eq!(resolved, Ok(addresses("127.0.0.2:7")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn name_that_does_not_exist_loses_its_kept_addresses() {
+        // A label of 64 characters is too long for DNS, so the resolver responds without a query.
+        let host = format!("{}.invalid", "b".repeat(64));
+        finish_lookup(&host, Ok(addresses("127.0.0.1:0")));
+
+        let mut entry = entry_of(&host).subscribe();
+        start_lookup(&host);
+        entry.changed().await.expect("the lookup finishes");
+        assert_eq!(entry.borrow().addresses, []);
+    }
+
+    #[test]
+    fn rotated_addresses_keep_their_order() {
+        let [first, second] = [addresses("127.0.0.1:0")[0], addresses("127.0.0.2:0")[0]];
+        finish_lookup("rotated.invalid", Ok(vec![first, second]));
+        finish_lookup("rotated.invalid", Ok(vec![second, first]));
+        assert_eq!(entry_of("rotated.invalid").borrow().addresses, [first, second]);
     }
 
     #[tokio::test]

@@ -8,8 +8,9 @@ use hyper::Method;
 use hyper::http::request::Builder;
 use tokio::time::Instant;
 
+use crate::request::json::is_acquire_body;
 use crate::transport::budget::Lane;
-use crate::transport::connection::request_head;
+use crate::transport::connection::{BodyCheck, request_head};
 use crate::transport::hedge::HEDGE_DELAY;
 
 /// Specifies whether and how a request may be sent more than once.
@@ -42,6 +43,9 @@ pub(crate) struct ApiRequest<'a> {
     /// For an acquire that may wait: the end of its wait. A rate rejection is retried until then,
     /// instead of until the request timeout.
     pub(crate) wait_ends_at: Option<Instant>,
+    /// Tells a node's successful response from a gateway's page, if the headers do not. The default
+    /// is for an acquire.
+    pub(crate) is_success_body: BodyCheck,
 }
 
 impl<'a> ApiRequest<'a> {
@@ -61,6 +65,7 @@ impl<'a> ApiRequest<'a> {
             may_multiplex: true.into(),
             waits_briefly: false,
             wait_ends_at: None,
+            is_success_body: is_acquire_body,
         }
     }
 

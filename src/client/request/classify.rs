@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use crate::auth::id_token::RefreshedIdToken;
 use crate::client::Client;
 use crate::error::{ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, response_error_at};
-use crate::transport::connection::{AttemptError, RawResponse};
+use crate::transport::connection::{AttemptError, RawResponse, gateway_error};
 use crate::wire::{Fate, Problem, ProblemExtensions};
 
 impl Client {
@@ -62,8 +62,7 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
 
     // A body that is not a problem came from a proxy, which may have forwarded the request.
     let Ok(problem) = serde_json::from_slice::<Problem>(&body) else {
-        let reason = format!("a proxy or gateway returned status {status}");
-        return Err(AttemptError::Ambiguous(reason));
+        return Err(gateway_error(status));
     };
 
     // Other server errors, such as 501 for a missing feature, are not temporary.
@@ -88,7 +87,7 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
 pub(crate) fn is_unauthenticated(result: &Result<RawResponse, ClientError>) -> bool {
     match result {
         Ok((status, _)) => *status == StatusCode::UNAUTHORIZED,
-        Err(error) => error.is_certificate_rejected(),
+        Err(error) => error.is_unauthenticated(),
     }
 }
 

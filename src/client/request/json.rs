@@ -7,12 +7,23 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{ClientError, response_error_at};
+use crate::wire::{Lease, Leases, Queued};
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, ClientError> {
     match serde_json::to_vec(value) {
         Ok(json) => Ok(Bytes::from(json)),
         Err(error) => Err(ClientError::Protocol(error.to_string())),
     }
+}
+
+/// Whether a body is the JSON of this type.
+pub(crate) fn is_body_of<T: DeserializeOwned>(body: &[u8]) -> bool {
+    serde_json::from_slice::<T>(body).is_ok()
+}
+
+/// Whether a body is one of the successful responses to an acquire.
+pub(crate) fn is_acquire_body(body: &[u8]) -> bool {
+    is_body_of::<Lease>(body) || is_body_of::<Leases>(body) || is_body_of::<Queued>(body)
 }
 
 /// Decodes the body of a successful response, and converts any other response to its error.

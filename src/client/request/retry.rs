@@ -14,11 +14,11 @@ use crate::clock::ms;
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::classify::{classify, is_unauthenticated};
-use crate::request::json::{decode, decode_at};
+use crate::request::json::{decode, decode_at, is_body_of};
 use crate::transport::backoff::Backoff;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, read_response,
+    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState,
 };
 use crate::transport::hedge::{
     AttemptContext, AttemptLog, HEDGE_DELAY, HedgeConfig, deadline_after, hedge,
@@ -86,7 +86,8 @@ impl Client {
         body: Bytes,
         retry_policy: RetryPolicy,
     ) -> Result<T, ClientError> {
-        let request = ApiRequest::new(method, path, body, retry_policy);
+        let mut request = ApiRequest::new(method, path, body, retry_policy);
+        request.is_success_body = is_body_of::<T>;
         let (status, response_body) = self.execute(&request).await?;
         decode_at(self.required_level, status, &response_body)
     }
@@ -99,6 +100,7 @@ impl Client {
     ) -> Result<T, ClientError> {
         let mut request = ApiRequest::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
         request.hedge_delay = Duration::from_millis(self.renewal_hedge_ms.load(Relaxed));
+        request.is_success_body = is_body_of::<T>;
 
         let (status, body) = self.execute(&request).await?;
         decode(status, &body)
@@ -128,6 +130,7 @@ impl Client {
         let hedge_delay = hedge_delay.min(self.options.deadline / 4);
         HedgeConfig {
             deadline,
+            timeout: self.options.deadline,
             hedge_delay,
             idle_timeout,
             resend_interval: None,
@@ -143,26 +146,28 @@ impl Client {
         &self,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
-        self.retry_unauthenticated(
-            || self.execute_with_current_identity(request),
-            is_unauthenticated,
-        )
-        .await
+        let client = self.bound();
+        let send = || client.execute_with_current_identity(request);
+        client.retry_unauthenticated(send, is_unauthenticated).await
     }
 
     /// Runs a request, and runs it again with another identity if the nodes reject the current one.
-    pub(crate) async fn retry_unauthenticated<F: Future>(
+    pub(crate) async fn retry_unauthenticated<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         send: impl Fn() -> F,
-        is_rejected: impl Fn(&F::Output) -> bool,
-    ) -> F::Output {
+        is_rejected: impl Fn(&Result<T, ClientError>) -> bool,
+    ) -> Result<T, ClientError> {
         self.nodes.refresh_identity_if_due();
 
         let mut retries = 0;
+        let mut was_ambiguous = false;
         loop {
             // Read the generation first: another task may replace the identity during the request.
             let generation = self.nodes.credentials.generation();
-            let result = send().await;
+            let mut result = send().await;
+            if was_ambiguous {
+                result = result.map_err(ClientError::after_ambiguous_attempt);
+            }
             if !is_rejected(&result) || retries == IDENTITY_RETRIES_MAX {
                 return result;
             }
@@ -173,6 +178,7 @@ impl Client {
                 return result;
             }
             retries += 1;
+            was_ambiguous = matches!(result, Err(ClientError::Unknown(_)));
         }
     }
 
@@ -195,7 +201,7 @@ impl Client {
         &self,
         request: &ApiRequest<'_>,
     ) -> Result<(RawResponse, bool), ClientError> {
-        let deadline = deadline_after(self.options.deadline);
+        let deadline = self.deadline(Duration::ZERO);
         let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
 
         let mut hedge_config =
@@ -209,8 +215,7 @@ impl Client {
             hedge_config.resend_interval = Some(self.resend_interval);
         }
 
-        // `copies` tells the cleanup of a cancelled acquire whether a copy may still take effect.
-        let mut attempt_log = AttemptLog::reporting_to(&self.copies);
+        let mut attempt_log = self.attempt_log();
         let (_node, response) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
             self.attempt_request(request, context)
         })
@@ -266,7 +271,7 @@ impl Client {
     ) -> Result<RawResponse, AttemptError> {
         let (connection, response) =
             self.send_and_read_head(request, ConnectionPurpose::Responses, context).await?;
-        let response = read_response(response).await?;
+        let response = connection.read(response, request.is_success_body).await?;
         self.nodes.return_to_pool(context.node, connection);
         self.classify(response)
     }
@@ -288,7 +293,7 @@ impl Client {
         // The connection exists only after several requests were in flight at once, and it can
         // close at any time. In both cases nothing was sent. With `waits_briefly`, an acquire waits
         // for its lock on this connection, for as long as the node allows.
-        let connection = self.nodes.multiplexed_connection(node)?;
+        let connection = self.nodes.multiplexed_connection(node, &self.binding())?;
         let response = connection.send(
             &request.method,
             request.path,
@@ -316,14 +321,16 @@ impl Client {
     ) -> Result<(HttpConnection, Response<Incoming>), AttemptError> {
         // A hedged attempt avoids the pool. The first attempt may be unanswered because a load
         // balancer has silently dropped all pooled connections.
+        let binding = self.binding();
         if !context.is_hedged
-            && let Some(mut pooled) = self.nodes.take_from_pool(context.node, purpose)
+            && let Some(mut pooled) = self.nodes.take_from_pool(context.node, purpose, &binding)
         {
             // If this connection stalls or breaks, later requests to the node use new ones.
             let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
             let sending = pooled.send(request.head(), &request.body, &context.send_state);
             match stall_guard.watch(sending).await {
                 Ok(response) => return Ok((pooled, response)),
+                Err(foreign @ AttemptError::Foreign(..)) => return Err(foreign),
                 // Nodes close idle connections, so this does not indicate a node failure.
                 Err(_closed) => context.send_state.record_lost(),
             }
@@ -333,7 +340,7 @@ impl Client {
         // flight makes `open` skip one of the addresses to which the host name resolves.
         context.send_state.record_new_connection();
         let mut connection =
-            self.nodes.open(context.node, context.attempts_in_flight, purpose).await?;
+            self.nodes.open(context.node, context.attempts_in_flight, purpose, binding).await?;
         let response = connection.send(request.head(), &request.body, &context.send_state).await?;
         Ok((connection, response))
     }
@@ -348,6 +355,7 @@ impl Client {
         // The probe opens the connection for the caller's request, and so uses that request's lane.
         let mut request = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
         request.lane = lane;
+        request.is_success_body = |body| body == b"alive\n";
 
         let mut hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
@@ -365,7 +373,7 @@ impl Client {
         let (connection, response) = self.within_budget(request, &context, sending).await?;
 
         // Any final response shows that the node is alive.
-        classify(read_response(response).await?)?;
+        classify(connection.read(response, request.is_success_body).await?)?;
         Ok(connection)
     }
 
@@ -379,13 +387,13 @@ impl Client {
         &self,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
-        let deadline = deadline_after(self.options.deadline);
+        let deadline = self.deadline(Duration::ZERO);
 
         // Limit the concurrent requests of this kind (lane), so that a burst cannot starve
         // renewals.
         let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
 
-        let mut attempt_log = AttemptLog::default();
+        let mut attempt_log = self.attempt_log();
         let mut backoff = Backoff::new();
         let hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
@@ -453,7 +461,7 @@ impl Client {
         let send_state = SendState::default();
         let exchange = async {
             let response = connection.send(request.head(), &request.body, &send_state).await?;
-            read_response(response).await
+            connection.read(response, request.is_success_body).await
         };
 
         match timeout_at(deadline, exchange).await {

@@ -2,6 +2,7 @@
 //! concurrently. `wait_budget.rs` changes a limit of its process, and has a binary of its own.
 
 mod applications;
+mod cluster_id;
 #[cfg(feature = "tower")]
 mod fence;
 mod guard;

@@ -1,5 +1,6 @@
 //! A persistent HTTP/1.1 connection to one node, and the errors of a single attempt.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -17,9 +18,11 @@ use tokio::time::timeout;
 
 use crate::auth::credentials::AcceptanceReport;
 use crate::auth::identity::Identity;
-use crate::error::response_error;
+use crate::error::{PROXY_LOGIN, response_error};
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::rejected_certificate_advice;
+use crate::transport::binding::{ClusterBinding, ForeignCluster};
+use crate::wire::{CLUSTER_HEADER, Problem};
 
 /// Maximum size of a response body. A page of a listing is far smaller.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -42,6 +45,9 @@ pub(crate) enum AttemptError {
     CertRejected(String),
     /// The node responded with status 429. Other copies of the request may still be applied.
     Busy(RawResponse),
+    /// A node of another cluster responded at this address, so the client's own has not applied
+    /// the request.
+    Foreign(ForeignCluster, IpAddr),
 }
 
 impl std::fmt::Display for AttemptError {
@@ -52,6 +58,7 @@ impl std::fmt::Display for AttemptError {
             | Self::Insecure(reason)
             | Self::CertRejected(reason) => f.write_str(reason),
             Self::Busy((status, body)) => response_error(*status, body).fmt(f),
+            Self::Foreign(cluster, _) => cluster.fmt(f),
         }
     }
 }
@@ -113,6 +120,10 @@ pub(crate) struct HttpConnection {
     target_prefix: String,
     /// The headers of every request.
     headers: HeaderMap,
+    /// The address of the node, or of the proxy in front of it.
+    peer: IpAddr,
+    /// The cluster whose responses this connection accepts.
+    pub(crate) binding: Arc<ClusterBinding>,
     /// Generation of the identity that opened the connection.
     pub(crate) identity_generation: u64,
     /// Tells the credentials that a node accepts this connection's token. It is used up by the
@@ -161,15 +172,18 @@ impl HttpConnection {
             headers.insert(HeaderName::from_static(name), value);
         }
 
-        let sender = start_http(identity.open_stream(endpoint, address_offset).await?).await?;
+        let (stream, peer) = identity.open_stream(endpoint, address_offset).await?;
+        let sender = start_http(stream).await?;
 
         Ok(Self {
             purpose,
             sender,
             target_prefix: identity.target_prefix(endpoint),
             headers,
+            peer,
             identity_generation: identity.generation,
-            // `Nodes` sets this callback, which reports that a node has accepted the token.
+            // `Nodes` sets these two for a connection to a node.
+            binding: Arc::default(),
             acceptance: None,
             unread_body: None,
             _connection_count: connection_count,
@@ -185,7 +199,7 @@ impl HttpConnection {
         self.unread_body = Some(unread_body);
     }
 
-    /// Sends a request and reads the response head.
+    /// Sends a request and reads the response head. Fails if the head is from another cluster.
     pub(crate) async fn send(
         &mut self,
         mut head: Builder,
@@ -200,6 +214,10 @@ impl HttpConnection {
             .body(Full::new(body.clone()))
             .map_err(not_applied)?;
         request.headers_mut().extend(self.headers.clone());
+        if let Some(id) = self.binding.id() {
+            let id = HeaderValue::from_bytes(id.digits()).map_err(not_applied)?;
+            request.headers_mut().insert(CLUSTER_HEADER, id);
+        }
 
         // Only a success under `/v1/` proves that the token is accepted: `/livez` succeeds with
         // any. Check before adding the prefix, which routes through a gateway or proxy.
@@ -226,6 +244,13 @@ impl HttpConnection {
             }
         })?;
 
+        if let Err(cluster) = self.binding.check(response.headers()) {
+            return Err(AttemptError::Foreign(cluster, self.peer));
+        }
+        if is_event_stream(&response) {
+            self.binding.record_node_response();
+        }
+
         // Tell the client's credentials that this token was accepted. They fall back to the last
         // accepted JWT if the cluster rejects a later one.
         if needs_authentication
@@ -236,6 +261,60 @@ impl HttpConnection {
         }
         Ok(response)
     }
+
+    /// Reads a response to its end, and fails if it is not from a node of the client's cluster.
+    /// `is_success_body` recognizes a node's successful response where the headers do not.
+    ///
+    /// A gateway can briefly respond with any page of its own, even after it has forwarded the
+    /// request. But if no node has ever responded, the endpoint is probably wrong, so the caller
+    /// gets the page and fails at once. A server error is always left to `classify`.
+    pub(crate) async fn read(
+        &self,
+        response: Response<Incoming>,
+        is_success_body: BodyCheck,
+    ) -> Result<RawResponse, AttemptError> {
+        let has_node_headers = has_node_headers(&response);
+        let (status, body) = read_response(response).await?;
+        let problem = || serde_json::from_slice::<Problem>(&body).ok();
+
+        if status == StatusCode::MISDIRECTED_REQUEST
+            && problem().is_some_and(|problem| problem.kind == "wrong-cluster")
+            && let Some(cluster) = self.binding.record_anonymous_rejection()
+        {
+            return Err(AttemptError::Foreign(cluster, self.peer));
+        }
+
+        let is_from_node = if status.is_success() {
+            has_node_headers || is_success_body(&body)
+        } else {
+            problem().is_some()
+        };
+        if is_from_node {
+            self.binding.record_node_response();
+        } else if self.binding.has_reached_node() && !status.is_server_error() {
+            return Err(gateway_error(status));
+        }
+        Ok((status, body))
+    }
+}
+
+/// Recognizes the body of a node's successful response to one kind of request.
+pub(crate) type BodyCheck = fn(&[u8]) -> bool;
+
+/// Whether a response has a header that only nodes send. A node without a cluster ID sends none
+/// while it knows no leader, and a proxy may drop them.
+fn has_node_headers(response: &Response<Incoming>) -> bool {
+    let headers = response.headers();
+    headers.contains_key(CLUSTER_HEADER) || headers.contains_key("oarlock-leader")
+}
+
+/// The failure of an attempt whose response is not from a node.
+pub(crate) fn gateway_error(status: StatusCode) -> AttemptError {
+    // A proxy that asks for a login has not forwarded the request.
+    if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+        return not_applied(PROXY_LOGIN);
+    }
+    AttemptError::Ambiguous(format!("a proxy or gateway returned status {status}"))
 }
 
 /// Status and body of a complete response.

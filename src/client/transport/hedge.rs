@@ -27,6 +27,7 @@
 //! attempt through [`hedge`], which waits for the end of the pause.
 
 use std::future::{Future, poll_fn};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -35,12 +36,15 @@ use std::time::Duration;
 use oarlock_text::jwt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::error::{ClientError, response_error};
+use crate::error::{CERTIFICATE_REJECTED, ClientError, response_error};
+use crate::net::dns;
 use crate::transport::backoff::{Backoff, RatePause};
+use crate::transport::binding::{ClusterBinding, ForeignCluster};
 use crate::transport::budget::HEDGED_ATTEMPTS_MAX;
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
 use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
+use crate::transport::replacement::RejectionStreak;
 
 /// Time without a response after which the request is also sent to the next node. A healthy node
 /// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
@@ -63,6 +67,8 @@ const WRITE_TIME_LEFT_MIN: Duration = Duration::from_millis(200);
 pub(crate) struct HedgeConfig {
     /// Deadline for all attempts.
     pub(crate) deadline: Instant,
+    /// The client's timeout, which excludes any wait for a lock.
+    pub(crate) timeout: Duration,
     /// Time without a response after which the next node is tried as well.
     pub(crate) hedge_delay: Duration,
     /// Time without a response after which an attempt has failed.
@@ -127,6 +133,9 @@ pub(crate) struct AttemptLog {
     rate_pause: RatePause,
     /// Receives `is_ambiguous` when the request ends or is cancelled.
     copies: CopyTracker,
+    /// The cluster of the request.
+    binding: Arc<ClusterBinding>,
+    streak: RejectionStreak,
 }
 
 impl Drop for AttemptLog {
@@ -138,18 +147,31 @@ impl Drop for AttemptLog {
 }
 
 impl AttemptLog {
-    pub(crate) fn reporting_to(copies: &CopyTracker) -> Self {
+    pub(crate) fn new(binding: Arc<ClusterBinding>, copies: CopyTracker) -> Self {
         Self {
             reasons: Vec::new(),
             is_ambiguous: false,
             replaces_wait: false,
             rate_pause: RatePause::default(),
-            copies: copies.clone(),
+            copies,
+            binding,
+            streak: RejectionStreak::default(),
         }
     }
 
     /// Records the failure of an attempt, which replaces any earlier failure of the same node.
     pub(crate) fn add(&mut self, node: usize, reason: String) {
+        self.streak = RejectionStreak::default();
+        self.set_reason(node, reason);
+    }
+
+    /// Like [`Self::add`], for the response of another cluster.
+    fn add_foreign(&mut self, node: usize, address: IpAddr, cluster: ForeignCluster) {
+        self.streak.record(node, address, cluster);
+        self.set_reason(node, cluster.to_string());
+    }
+
+    fn set_reason(&mut self, node: usize, reason: String) {
         match self.reasons.iter_mut().find(|(failed_node, _)| *failed_node == node) {
             Some((_, last_reason)) => *last_reason = reason,
             None => self.reasons.push((node, reason)),
@@ -189,6 +211,11 @@ impl AttemptLog {
         if let Some(hint) = nodes.quorum_hint.text() {
             message = format!("{hint} ({message})");
         }
+        self.error_with(message)
+    }
+
+    /// Like [`Self::error`], with this message.
+    pub(crate) fn error_with(&self, message: String) -> ClientError {
         if self.is_ambiguous {
             ClientError::Unknown(message)
         } else {
@@ -211,7 +238,7 @@ impl AttemptLog {
         // An attempt that waits for a DNS lookup times out like one at an unresponsive node.
         let mut reasons = self.reasons.clone();
         for (node, reason) in &mut reasons {
-            if let Some(problem) = nodes.lookup_problem(*node) {
+            if let Some(problem) = dns::lookup_problem(&nodes.first_hop(*node)) {
                 *reason = problem;
             }
         }
@@ -326,6 +353,11 @@ where
             return Err(error);
         }
 
+        if let Some(reason) = call.check_for_replacement(now) {
+            call.log_unfinished_attempts();
+            return Err(call.attempt_log.error_with(reason));
+        }
+
         if now >= config.deadline || nodes.count() == 0 {
             call.log_unfinished_attempts();
             return Err(call.attempt_log.error(nodes));
@@ -419,11 +451,34 @@ impl<F> HedgedCall<'_, F> {
 
         if let Some(reason) = self.final_certificate_rejection(now) {
             if self.attempt_log.is_ambiguous {
-                return Some(ClientError::Unknown(reason));
+                return Some(ClientError::Unknown(format!("{CERTIFICATE_REJECTED}{reason}")));
             }
             return Some(ClientError::certificate_rejected(reason));
         }
         None
+    }
+
+    /// Changes the client's cluster if this call shows that another has replaced it. Returns the
+    /// reason for ending the call, also if another call has made the change.
+    fn check_for_replacement(&self, now: Instant) -> Option<String> {
+        let AttemptLog { binding, streak, .. } = &*self.attempt_log;
+        if let Some(reason) = binding.end_reason() {
+            return Some(reason.to_owned());
+        }
+
+        // A silent node may belong to the client's cluster.
+        let silent_after = self.config.hedge_delay * RECONNECT_AFTER_DELAYS;
+        if self.in_flight.iter().any(|attempt| now >= attempt.started_at + silent_after) {
+            return None;
+        }
+
+        // The streak of an ordinary call starts a moment after its timeout.
+        let mut duration = self.config.timeout;
+        if now >= self.config.deadline {
+            duration = duration.saturating_sub(self.config.hedge_delay);
+        }
+        let replacement = streak.replacement(self.nodes, duration)?;
+        Some(self.nodes.change_cluster(binding, replacement))
     }
 
     /// Returns the first rejection of the client certificate, once every node was tried and none
@@ -607,6 +662,11 @@ impl<F> HedgedCall<'_, F> {
 
         let reason = error.to_string();
         match error {
+            AttemptError::Foreign(cluster, address) => {
+                self.attempt_log.add_foreign(node, address, cluster);
+                self.try_next_node(node);
+                return;
+            }
             AttemptError::Busy(response) => {
                 // The node has responded, so it accepts the client certificate.
                 self.is_certificate_accepted = true;
@@ -647,10 +707,14 @@ impl<F> HedgedCall<'_, F> {
         self.attempt_log.is_ambiguous |= self.config.is_write;
     }
 
-    /// Logs a failed attempt, and continues at the next node without a hedging delay.
     fn record_failure(&mut self, node: usize, reason: String) {
         self.attempt_log.add(node, reason);
-        self.nodes.demote(node);
+        self.try_next_node(node);
+    }
+
+    /// Continues at the next node without a hedging delay.
+    fn try_next_node(&mut self, failed_node: usize) {
+        self.nodes.demote(failed_node);
         self.schedule_next_attempt(Instant::now(), Duration::ZERO);
     }
 
@@ -776,6 +840,7 @@ mod tests {
             (deadline_after(Duration::from_secs(15)), Duration::from_secs(12));
         HedgeConfig {
             deadline,
+            timeout: Duration::from_secs(15),
             hedge_delay: HEDGE_DELAY,
             idle_timeout,
             resend_interval: None,
@@ -843,7 +908,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_rejection_after_ambiguous_attempt_is_unknown() {
-        let mut attempt_log = AttemptLog::reporting_to(&CopyTracker::default());
+        let mut attempt_log = AttemptLog::default();
         attempt_log.is_ambiguous = true;
         let (error, attempts) = reject_for_rate(hedge_config(), attempt_log, 4_000).await;
         assert!(matches!(error, ClientError::Unknown(_)), "{error:?}");

@@ -11,6 +11,7 @@
 //!
 //! - `hedge` sends a request to one node after another, until an attempt has a final response.
 //! - `backoff` computes the delays between attempts.
+//! - `binding` keeps the client to one cluster, and `replacement` detects that it is gone.
 //! - `copies` tracks whether an attempt may still take effect after its request has ended.
 //! - `quorum_hint` collects the evidence of a lost quorum for error messages.
 //! - `nodes` ranks the endpoints by their recent responses, and pools their connections.
@@ -21,6 +22,7 @@
 //!   on which the acquires of the whole process wait.
 
 pub(crate) mod backoff;
+pub(crate) mod binding;
 pub(crate) mod budget;
 pub(crate) mod connection;
 pub(crate) mod copies;
@@ -29,5 +31,6 @@ pub(crate) mod hedge;
 pub(crate) mod multiplex;
 pub(crate) mod nodes;
 pub(crate) mod quorum_hint;
+mod replacement;
 pub(crate) mod socket;
 pub(crate) mod wait_budget;

@@ -19,7 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use hyper::{Method, StatusCode};
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::{HeaderMap, Method, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
@@ -30,7 +31,9 @@ use crate::clock::since_boot;
 use crate::net::dial::ByteStream;
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::read_head;
+use crate::transport::binding::ClusterBinding;
 use crate::transport::connection::{AttemptError, RESPONSE_BYTES_MAX, RawResponse, SendState};
+use crate::wire::{CLUSTER_HEADER, ClusterId};
 
 type Socket = Box<dyn ByteStream>;
 
@@ -88,6 +91,8 @@ struct PipelineState {
     last_number: Option<usize>,
     /// Time of the last request, since boot.
     used_at: Duration,
+    /// The client's cluster after the upgrade. Later requests and responses carry no ID.
+    cluster_id: Option<ClusterId>,
     /// Set when the connection accepts no more requests.
     is_closed: bool,
 }
@@ -128,12 +133,13 @@ impl Drop for MultiplexedConnection {
 
 impl MultiplexedConnection {
     /// Connects, and upgrades the connection so that it carries many requests at once. Returns
-    /// `None` if the node is unreachable or rejects the upgrade. `address_offset` selects among the
-    /// addresses of the endpoint's host name.
+    /// `None` if the node is unreachable, rejects the upgrade or belongs to another cluster.
+    /// `address_offset` selects among the addresses of the endpoint's host name.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         address_offset: usize,
         identity: &Identity,
+        binding: &ClusterBinding,
     ) -> Option<Self> {
         // Requests on this connection have plain paths, which a gateway or proxy could not route.
         if !identity.target_prefix(endpoint).is_empty() {
@@ -141,30 +147,37 @@ impl MultiplexedConnection {
         }
 
         // The cause of a failure does not matter: requests continue on dedicated connections.
-        let mut socket = identity.open_stream(endpoint, address_offset).await.ok()?;
-        let upgrading = upgrade(&mut socket, endpoint.address(), identity);
+        let (mut socket, _peer) = identity.open_stream(endpoint, address_offset).await.ok()?;
+        let sent_id = binding.id();
+        let upgrading = upgrade(&mut socket, endpoint.address(), identity, sent_id);
         let Ok(Ok(head)) = timeout(UPGRADE_TIMEOUT, upgrading).await else { return None };
 
         // Only 101 Switching Protocols accepts the upgrade.
         if !head.starts_with("HTTP/1.1 101 ") {
             return None;
         }
+        let headers = parse_headers(&head);
+        binding.check(&headers).ok()?;
 
         // With this header, the node offers to answer numbered requests out of order. Without it,
         // `last_number` stays `None`, and all responses arrive in the order of the requests.
-        let supports_numbers = head.contains(&format!("\n{CALL_NUMBER_HEADER}:"));
+        let supports_numbers = headers.contains_key(CALL_NUMBER_HEADER);
         let inner = Arc::<MultiplexInner>::default();
         inner.state().last_number = supports_numbers.then_some(0);
         inner.state().used_at = since_boot();
+        inner.state().cluster_id = ClusterId::in_header(&headers, &CLUSTER_HEADER).or(sent_id);
 
         tokio::spawn(serve(CloseGuard(Arc::clone(&inner)), socket));
         Some(Self(inner))
     }
 
-    /// Whether the connection accepts requests.
-    pub(crate) fn is_open(&self) -> bool {
+    /// Whether the connection accepts requests, and was opened for this cluster.
+    pub(crate) fn is_usable_for(&self, binding: &ClusterBinding) -> bool {
+        let cluster_id = binding.id();
         let state = self.0.state();
-        !state.is_closed && since_boot().saturating_sub(state.used_at) < UNUSED_MAX
+        !state.is_closed
+            && state.cluster_id == cluster_id
+            && since_boot().saturating_sub(state.used_at) < UNUSED_MAX
     }
 
     /// Queues a request and returns a future for its response, or `None` if the connection is
@@ -216,19 +229,38 @@ impl MultiplexedConnection {
 }
 
 /// Sends the upgrade request, and returns the response head.
-async fn upgrade(socket: &mut Socket, address: &str, identity: &Identity) -> io::Result<String> {
+async fn upgrade(
+    socket: &mut Socket,
+    address: &str,
+    identity: &Identity,
+    cluster_id: Option<ClusterId>,
+) -> io::Result<String> {
+    let cluster = cluster_id.map(|id| format!("{CLUSTER_HEADER}: {id}\r\n")).unwrap_or_default();
     let authorization = match identity.bearer() {
         Some(bearer) => format!("authorization: {bearer}\r\n"),
         None => String::new(),
     };
     let request = format!(
         "GET /v1/calls HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\n\
-         upgrade: oarlock-calls\r\n{authorization}\r\n"
+         upgrade: oarlock-calls\r\n{cluster}{authorization}\r\n"
     );
 
     socket.write_all(request.as_bytes()).await?;
     socket.flush().await?;
     read_head(socket).await
+}
+
+/// Returns the well-formed headers of a response head.
+fn parse_headers(head: &str) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in head.lines().filter_map(|line| line.split_once(':')) {
+        if let Ok(name) = HeaderName::try_from(name)
+            && let Ok(value) = HeaderValue::try_from(value.trim())
+        {
+            headers.append(name, value);
+        }
+    }
+    headers
 }
 
 /// Closes the connection when its task is dropped, even if the runtime shuts down before the first

@@ -15,9 +15,11 @@ use tokio::time::Instant;
 use crate::auth::credentials::Credentials;
 use crate::auth::identity::Identity;
 use crate::clock::since_boot;
+use crate::error::CLUSTER_REPLACED;
 use crate::host::with_host;
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
+use crate::transport::binding::{ClusterBinding, ForeignCluster};
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
 use crate::transport::multiplex::MultiplexedConnection;
@@ -91,11 +93,15 @@ struct NodesState {
     /// The leader's endpoint, if known. Responses from other nodes do not displace it from first
     /// place.
     leader: Option<usize>,
+    /// The cluster of the calls that start now.
+    binding: Arc<ClusterBinding>,
 }
 
 /// The endpoints of a cluster. A node is identified by the index of its endpoint.
 pub(crate) struct Nodes {
     endpoints: Vec<Node>,
+    /// Whether the user has named the cluster, so that the client never changes to another.
+    is_cluster_named: bool,
     pub(crate) request_budget: RequestBudget,
     pub(crate) credentials: Credentials,
     pub(crate) quorum_hint: QuorumHint,
@@ -113,12 +119,14 @@ impl Nodes {
     /// Creates the client's view of the cluster's nodes, which it initially prefers in the given
     /// order. An endpoint without an address is skipped.
     pub(crate) fn new(endpoints: &[String], identity: Identity) -> Self {
+        let named_cluster = identity.cluster_at(endpoints);
         let endpoints: Vec<_> = endpoints.iter().filter_map(|text| Node::new(text)).collect();
         let state = NodesState {
             order: (0..endpoints.len()).collect(),
             endpoint_states: endpoints.iter().map(|_| EndpointState::default()).collect(),
             pool: Vec::new(),
             leader: None,
+            binding: Arc::new(ClusterBinding::new(named_cluster)),
         };
 
         // The random phase spreads the lease renewals of different clients over time.
@@ -128,6 +136,7 @@ impl Nodes {
 
         Self {
             endpoints,
+            is_cluster_named: named_cluster.is_some(),
             request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
             // Collects evidence of a lost quorum, which error messages then mention.
@@ -152,9 +161,33 @@ impl Nodes {
         self.endpoints[node].endpoint.address()
     }
 
-    /// Says why the node, or the proxy in front of it, has no IP address so far.
-    pub(crate) fn lookup_problem(&self, node: usize) -> Option<String> {
-        dns::lookup_problem(self.credentials.get().first_hop(&self.endpoints[node].endpoint))
+    /// The `host:port` of the node, or of the proxy in front of it.
+    pub(crate) fn first_hop(&self, node: usize) -> String {
+        self.credentials.get().first_hop(&self.endpoints[node].endpoint).to_owned()
+    }
+
+    pub(crate) fn binding(&self) -> Arc<ClusterBinding> {
+        Arc::clone(&self.state().binding)
+    }
+
+    /// Ends everything that belongs to `binding`, and lets later calls use the cluster that has
+    /// replaced it, unless the user has named the cluster. Returns the reason for the failed call.
+    pub(super) fn change_cluster(
+        &self,
+        binding: &Arc<ClusterBinding>,
+        replacement: ForeignCluster,
+    ) -> String {
+        let (name, own_id) = (replacement.name(), replacement.own_id);
+        let reason = format!("{CLUSTER_REPLACED}{name}, not to cluster {own_id}");
+
+        // Another call may have made the change already.
+        let mut state = self.state();
+        if !self.is_cluster_named && Arc::ptr_eq(&state.binding, binding) {
+            state.binding = Arc::new(ClusterBinding::new(replacement.id));
+            binding.end(reason.clone());
+            self.quorum_hint.clear();
+        }
+        reason
     }
 
     pub(crate) fn budget(&self, node: usize) -> &ConnectionBudget {
@@ -252,15 +285,20 @@ impl Nodes {
         unresponsive_since
     }
 
-    /// Returns the node's multiplexed connection, if it is open and has the current identity.
-    pub(crate) fn multiplexed_connection(&self, node: usize) -> Option<Arc<MultiplexedConnection>> {
+    /// Returns the node's multiplexed connection, if it is open, has the current identity, and leads
+    /// to this cluster.
+    pub(crate) fn multiplexed_connection(
+        &self,
+        node: usize,
+        binding: &ClusterBinding,
+    ) -> Option<Arc<MultiplexedConnection>> {
         let current_generation = self.credentials.generation();
         let mut state = self.state();
         let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
         let MultiplexState::Open(connection, generation) = multiplex_state else { return None };
 
         // The node authenticates every request with the identity that opened the connection.
-        if *generation == current_generation && connection.is_open() {
+        if *generation == current_generation && connection.is_usable_for(binding) {
             return Some(Arc::clone(connection));
         }
 
@@ -302,9 +340,10 @@ impl Nodes {
     async fn open_multiplexed(self: Arc<Self>, node: usize) {
         let endpoint = &self.endpoints[node].endpoint;
         let address_offset = self.state().endpoint_states[node].failures;
-        let identity = self.credentials.get();
+        let (identity, binding) = (self.credentials.get(), self.binding());
 
-        let connection = MultiplexedConnection::open(endpoint, address_offset, &identity).await;
+        let connection =
+            MultiplexedConnection::open(endpoint, address_offset, &identity, &binding).await;
         if let Some(connection) = connection {
             self.state().endpoint_states[node].multiplex_state =
                 MultiplexState::Open(Arc::new(connection), identity.generation);
@@ -318,6 +357,7 @@ impl Nodes {
         &self,
         node: usize,
         purpose: ConnectionPurpose,
+        binding: &Arc<ClusterBinding>,
     ) -> Option<HttpConnection> {
         let generation = self.credentials.generation();
         let mut state = self.state();
@@ -331,7 +371,7 @@ impl Nodes {
         }) {
             // The node may have closed the connection while it was idle.
             let (_, connection) = state.pool.remove(index);
-            if connection.is_open() {
+            if connection.is_open() && Arc::ptr_eq(&connection.binding, binding) {
                 return Some(connection);
             }
         }
@@ -359,7 +399,11 @@ impl Nodes {
         node: usize,
         attempts_in_flight: usize,
         purpose: ConnectionPurpose,
+        binding: Arc<ClusterBinding>,
     ) -> Result<HttpConnection, AttemptError> {
+        // A wait can retry for hours, and its credential may be rotated meanwhile.
+        self.refresh_identity_if_due();
+
         let Node { endpoint, connection_count, .. } = &self.endpoints[node];
         let identity = self.credentials.get();
 
@@ -387,6 +431,7 @@ impl Nodes {
         // The connection reports when a node accepts its token. The client falls back to that token
         // if a later JWT is rejected.
         connection.acceptance = Some(self.credentials.acceptance_report(identity.generation));
+        connection.binding = binding;
         Ok(connection)
     }
 
@@ -429,6 +474,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::transport::binding::tests::id;
 
     fn nodes(endpoints: &[&str]) -> Arc<Nodes> {
         let endpoints: Vec<String> = endpoints.iter().map(|&text| text.to_owned()).collect();
@@ -458,8 +504,31 @@ mod tests {
             stream
         };
         let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0));
-        assert!(nodes.multiplexed_connection(0).is_some());
-        assert!(nodes.credentials.reload(0).await && nodes.multiplexed_connection(0).is_none());
+        let connection = || nodes.multiplexed_connection(0, &nodes.binding());
+        assert!(connection().is_some());
+        assert!(nodes.credentials.reload(0).await && connection().is_none());
+    }
+
+    #[tokio::test]
+    async fn multiplexed_connection_is_used_only_for_its_cluster() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let nodes = nodes(&[&listener.local_addr().expect("the socket is bound").to_string()]);
+        let upgrade_as = async |digit| {
+            let upgrade = async {
+                let (mut stream, _) = listener.accept().await.expect("a client connects");
+                let head = format!("HTTP/1.1 101 x\r\nOarlock-Cluster: {}\r\n\r\n", id(digit));
+                stream.write_all(head.as_bytes()).await.expect("the write succeeds");
+                stream
+            };
+            tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0)).0
+        };
+
+        let _own_stream = upgrade_as(b'a').await;
+        assert!(nodes.multiplexed_connection(0, &nodes.binding()).is_some());
+        assert!(nodes.multiplexed_connection(0, &ClusterBinding::new(Some(id(b'b')))).is_none());
+
+        let _foreign_stream = upgrade_as(b'b').await;
+        assert!(nodes.multiplexed_connection(0, &nodes.binding()).is_none());
     }
 
     #[test]

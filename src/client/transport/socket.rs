@@ -75,7 +75,10 @@ fn tune(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS)
+
+    // Some kernels, such as WSL 1, lack this option. The probes still detect a dead peer.
+    let _ = platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS);
+    Ok(())
 }
 
 /// Whether the host is a literal non-loopback IP address. Does not resolve names.
@@ -111,7 +114,7 @@ impl Identity {
         };
 
         match self.open(&endpoint, 0).await {
-            Ok(socket) => Ok(socket),
+            Ok((socket, _peer)) => Ok(socket),
             Err(AttemptError::Insecure(reason)) => Err(ClientError::Insecure(reason)),
             Err(error) => Err(ClientError::Unreachable(format!("{address}: {error}"))),
         }
@@ -127,18 +130,24 @@ impl Identity {
         }
     }
 
-    /// Connects to the node. `address_offset` selects among the addresses of a host name.
+    /// Connects to the node, and also returns the IP address of the first hop. `address_offset`
+    /// selects among the addresses of a host name.
     pub(crate) async fn open_stream(
         &self,
         endpoint: &Endpoint,
         address_offset: usize,
-    ) -> Result<Box<dyn ByteStream>, AttemptError> {
+    ) -> Result<(Box<dyn ByteStream>, IpAddr), AttemptError> {
         let Some(connector) = &self.in_memory else {
-            return Ok(Box::new(self.open(endpoint, address_offset).await?));
+            let (socket, peer) = self.open(endpoint, address_offset).await?;
+            return Ok((Box::new(socket), peer));
         };
         let addresses =
             addresses_of(endpoint.address(), address_offset).await.map_err(not_applied)?;
-        connect_step("connecting", connect_any(&addresses, &**connector)).await.map_err(not_applied)
+        let connect = |address: SocketAddr| {
+            let connecting = connector(address);
+            async move { Ok((connecting.await?, address.ip())) }
+        };
+        connect_step("connecting", connect_any(&addresses, connect)).await.map_err(not_applied)
     }
 
     /// Connects to the node with TCP, through the proxy and with TLS if they are configured.
@@ -147,7 +156,7 @@ impl Identity {
         &self,
         endpoint: &Endpoint,
         address_offset: usize,
-    ) -> Result<Socket, AttemptError> {
+    ) -> Result<(Socket, IpAddr), AttemptError> {
         let address = endpoint.address();
         let first_hop = self.first_hop(endpoint);
 
@@ -167,8 +176,8 @@ impl Identity {
         tune(&stream).map_err(not_applied)?;
 
         // A host name may resolve to any address, so check the actual peer.
-        let peer = stream.peer_addr().map_err(not_applied)?;
-        if must_stay_local && !peer.ip().to_canonical().is_loopback() {
+        let peer = stream.peer_addr().map_err(not_applied)?.ip();
+        if must_stay_local && !peer.to_canonical().is_loopback() {
             return Err(insecure_error(first_hop));
         }
 
@@ -181,7 +190,7 @@ impl Identity {
                 tls::config(roots, None).map_err(not_applied)?
             }
             // A proxy forwards plaintext requests itself, so they need no tunnel.
-            None => return Ok(Socket::Plain(stream)),
+            None => return Ok((Socket::Plain(stream), peer)),
         };
 
         if let Some(proxy) = &self.proxy {
@@ -191,7 +200,7 @@ impl Identity {
         }
         let handshake = tls_handshake(&tls_config, address, stream);
         let tls_stream = connect_step("the TLS handshake", handshake).await.map_err(not_applied)?;
-        Ok(Socket::Secured(Box::new(tls_stream)))
+        Ok((Socket::Secured(Box::new(tls_stream)), peer))
     }
 
     /// Builds the error for a failure at the first hop. It names the proxy if there is one, because

@@ -105,7 +105,7 @@ impl AcquireArgs {
 /// Acquires locks, and exits while they are held. Under the name of a holder (`--as` or
 /// `OARLOCK_AS`) they are persistent: later commands renew and release them by that name.
 pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Result<(), CliError> {
-    let client = globals.client();
+    let client = globals.client().bound_to_cluster();
 
     let AcquireArgs { names, mode, owner, options, lease, .. } = &mut args;
     // With `--ci`, fill in the omitted options, such as the build number, from the CI job.
@@ -119,7 +119,9 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     let needs_name = args.held || args.background;
     let only_joins = !has_explicit_name && !needs_name && !enclosing_leases().is_empty();
     if !only_joins && let Some(name) = &holder_name {
-        return acquire_persistent(globals, &client, args, name).await;
+        acquire_persistent(globals, &client, args, name).await?;
+        globals.warn_of_dev_cluster(&client);
+        return Ok(());
     }
     if needs_name {
         return Err(needed_by(if args.held { "--held" } else { "--background" }));
@@ -146,6 +148,7 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
         }
     };
 
+    globals.warn_of_dev_cluster(&client);
     match leases.as_slice() {
         [lease] => globals.show(lease, describe_grant),
         _ => globals.show(&Leases { leases }, describe_grants),
@@ -265,6 +268,7 @@ async fn acquire_leases(
 
     let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
     let wait_until = since_boot().saturating_add(wait);
+    let client = &client.for_acquire(wait_until);
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
     let mut had_late_grant = false;
     loop {
@@ -302,7 +306,8 @@ async fn acquire_leases(
             }
             // The lock may have been granted, and only a retry with the same id finds out.
             WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
-                return Err(with_retry_advice(failure.error, &retry_flags));
+                let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
+                return Err(with_retry_advice(late_grant.unwrap_or(failure.error), &retry_flags));
             }
             WaitEnd::Failed(failure) => {
                 // The lock-delay or minimum hold time of a discarded grant may block this attempt,
@@ -316,7 +321,7 @@ async fn acquire_leases(
 
         // This releases the leases. It ends the loop with `error`, unless the grant was late and
         // there is time for another attempt.
-        client.discard_grant(&unused_leases, error, wait_until).await?;
+        waiting::discard_grant(client, &unused_leases, error).await?;
         had_late_grant = true;
         request.request_id = Some(request_id());
         request.wait_ms = Some(ms(wait_until.saturating_sub(since_boot())));

@@ -1,0 +1,275 @@
+//! A client among scripted nodes of several clusters, on a network in memory and a paused clock.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use oarlock_client::wire::AcquireRequest;
+use oarlock_client::{ByteStream, Change, Client, ClientError, Identity, Options};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{DuplexStream, duplex};
+use tokio::time::Instant;
+
+const OWN: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
+const OTHER: &str = "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb";
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+const RELEASED: &str = r#"{"released":true,"lease_id":"1","lock":"a"}"#;
+const WRONG_CLUSTER: &str =
+    r#"{"type":"wrong-cluster","title":"t","status":421,"detail":"d","outcome":"not_done"}"#;
+
+/// What listens at a port.
+#[derive(Clone, Copy)]
+enum Listener {
+    /// A node of this cluster. It responds to a stream's request with a stream that stays silent.
+    Node(&'static str),
+    /// A node of `oarlock dev`, which sends no ID and rejects every other.
+    Dev,
+    /// A node of this cluster behind a proxy that drops the ID from requests.
+    Stripped(&'static str),
+    /// Responds with this status and body, once, and is then a node of the own cluster.
+    Gateway(u16, &'static str),
+    Silent,
+    Closed,
+}
+
+#[derive(Clone, Default)]
+struct Network {
+    listeners: Arc<Mutex<BTreeMap<u16, Listener>>>,
+    /// The cluster and the request line of each request that a node has executed.
+    executed: Arc<Mutex<Vec<(&'static str, String)>>>,
+}
+
+impl Network {
+    /// Replaces the listeners at the ports 1, 2 and so on.
+    fn set(&self, listeners: &[Listener]) {
+        *self.listeners.lock().expect("no panic") = (1..).zip(listeners.iter().copied()).collect();
+    }
+
+    fn listener(&self, port: u16) -> Listener {
+        self.listeners.lock().expect("no panic")[&port]
+    }
+
+    fn executed_by(&self, cluster: &str) -> usize {
+        self.executed.lock().expect("no panic").iter().filter(|(id, _)| *id == cluster).count()
+    }
+
+    fn client(&self, identity: Identity) -> Client {
+        let ports = self.listeners.lock().expect("no panic").len();
+        let endpoints = (1..=ports).map(|port| format!("127.0.0.1:{port}")).collect();
+        let network = self.clone();
+        let identity = identity.with_connector(Arc::new(move |address: SocketAddr| {
+            Box::pin(std::future::ready(network.connect(address.port())))
+        }));
+        Client::new(Options { endpoints, deadline: TIMEOUT, identity })
+    }
+
+    fn connect(&self, port: u16) -> io::Result<Box<dyn ByteStream>> {
+        if matches!(self.listener(port), Listener::Closed) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let (client_end, node_end) = duplex(1 << 16);
+        tokio::spawn(self.clone().serve(port, node_end));
+        Ok(Box::new(client_end))
+    }
+
+    /// Serves one request.
+    async fn serve(self, port: u16, stream: DuplexStream) -> io::Result<()> {
+        let mut stream = BufReader::new(stream);
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await? > 0 {}
+        if let Some(response) = self.respond(port, &head) {
+            stream.write_all(response.as_bytes()).await?;
+        }
+        stream.read_to_end(&mut Vec::new()).await.map(drop)
+    }
+
+    fn respond(&self, port: u16, head: &str) -> Option<String> {
+        let presented = head.lines().find_map(|line| line.strip_prefix("oarlock-cluster: "));
+        let (cluster, is_accepted) = match self.listener(port) {
+            Listener::Node(id) => (id, presented.is_none_or(|presented| presented == id)),
+            Listener::Stripped(id) => (id, true),
+            Listener::Dev => ("", presented.is_none()),
+            Listener::Gateway(status, body) => {
+                self.listeners.lock().expect("no panic").insert(port, Listener::Node(OWN));
+                return Some(response(status, "", body));
+            }
+            Listener::Silent | Listener::Closed => return None,
+        };
+
+        let id_header = if cluster.is_empty() {
+            String::new()
+        } else {
+            format!("oarlock-cluster: {cluster}\r\n")
+        };
+        if !is_accepted {
+            return Some(response(421, &id_header, WRONG_CLUSTER));
+        }
+        let request_line = head.lines().next()?.to_owned();
+        self.executed.lock().expect("no panic").push((cluster, request_line));
+        if head.contains("accept: text/event-stream") {
+            return Some(format!(
+                "HTTP/1.1 200 OK\r\n{id_header}content-type: text/event-stream\r\n\r\n"
+            ));
+        }
+        Some(response(200, &id_header, RELEASED))
+    }
+}
+
+fn response(status: u16, headers: &str, body: &str) -> String {
+    let length = body.len();
+    format!(
+        "HTTP/1.1 {status} X\r\n{headers}connection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+    )
+}
+
+async fn call(client: &Client) -> Result<(), ClientError> {
+    client.release("1").await.map(drop)
+}
+
+/// Returns a client that has used its own cluster, and then finds these listeners.
+async fn client_that_finds(listeners: &[Listener]) -> (Network, Client) {
+    let network = Network::default();
+    network.set(&vec![Listener::Node(OWN); listeners.len()]);
+    let client = network.client(Identity::default());
+    call(&client).await.expect("the own cluster responds");
+    network.set(listeners);
+    (network, client)
+}
+
+fn assert_names_both_clusters(error: &ClientError) {
+    let message = error.to_string();
+    assert!(message.contains(OWN) && message.contains(OTHER), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_skips_node_of_another_cluster() {
+    for foreign in [Listener::Node(OTHER), Listener::Dev, Listener::Stripped(OTHER)] {
+        let (network, client) = client_that_finds(&[foreign, Listener::Node(OWN)]).await;
+        call(&client).await.expect("the second endpoint responds");
+        assert_eq!(network.executed_by(OWN), 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_changes_cluster_after_whole_timeout_of_rejections() {
+    let (network, client) = client_that_finds(&[Listener::Node(OTHER); 3]).await;
+    let bound_client = client.bound_to_cluster();
+
+    let started_at = Instant::now();
+    let error = call(&client).await.expect_err("every endpoint rejects the call");
+    assert!(matches!(error, ClientError::Unreachable(_)) && error.is_cluster_replaced(), "{error}");
+    assert_names_both_clusters(&error);
+    assert!(started_at.elapsed() >= TIMEOUT);
+
+    let error = call(&bound_client).await.expect_err("a bound clone never changes");
+    assert!(error.is_cluster_replaced(), "{error}");
+    assert_eq!(network.executed_by(OTHER), 0);
+    call(&client).await.expect("the next call uses the new cluster");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_changes_to_dev_cluster_and_then_has_no_id() {
+    let (_network, client) = client_that_finds(&[Listener::Dev]).await;
+    assert!(call(&client).await.expect_err("the call is rejected").is_cluster_replaced());
+    call(&client).await.expect("the next call uses the new cluster");
+    assert_eq!(client.cluster_id(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoint_that_does_not_reject_prevents_change_of_cluster() {
+    for own_endpoint in [Listener::Silent, Listener::Closed, Listener::Dev] {
+        let (network, client) = client_that_finds(&[Listener::Node(OTHER), own_endpoint]).await;
+        for _ in 0..2 {
+            let error = call(&client).await.expect_err("the own cluster is down");
+            assert!(!error.is_cluster_replaced(), "{error}");
+            assert_names_both_clusters(&error);
+        }
+        assert_eq!(network.executed_by(OTHER), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoint_that_becomes_silent_prevents_change_of_cluster() {
+    let (network, client) = client_that_finds(&[Listener::Node(OTHER)]).await;
+    let own_node_returns_without_leader = async {
+        tokio::time::sleep(TIMEOUT / 2).await;
+        network.set(&[Listener::Silent]);
+    };
+    let (result, ()) = tokio::join!(call(&client), own_node_returns_without_leader);
+    assert!(!result.expect_err("no node responds").is_cluster_replaced());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_with_named_cluster_never_changes() {
+    let network = Network::default();
+    network.set(&[Listener::Node(OTHER)]);
+    let client = network.client(Identity::default().with_cluster(OWN.parse().expect("an ID")));
+    for _ in 0..2 {
+        assert_names_both_clusters(&call(&client).await.expect_err("the call is rejected"));
+    }
+    assert_eq!(network.executed_by(OTHER), 0);
+
+    network.set(&[Listener::Node(OWN)]);
+    call(&client).await.expect("the named cluster is back");
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_ends_with_change_of_cluster_and_is_not_cleaned_up_there() {
+    let (network, client) = client_that_finds(&[Listener::Node(OWN)]).await;
+    let request = AcquireRequest { wait_ms: Some(3_000_000), ..AcquireRequest::default() };
+    let cluster_is_emptied = async {
+        tokio::time::sleep(TIMEOUT).await;
+        network.set(&[Listener::Node(OTHER)]);
+    };
+
+    let started_at = Instant::now();
+    let (result, ()) = tokio::join!(client.acquire("a", request), cluster_is_emptied);
+    let error = result.expect_err("the wait ends");
+    assert!(matches!(error, ClientError::Unknown(_)) && error.is_cluster_replaced(), "{error}");
+    assert!(started_at.elapsed() < 4 * TIMEOUT);
+
+    client.given_back().await;
+    assert_eq!(network.executed_by(OTHER), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_fails_at_change_of_cluster_and_then_reports_gap() {
+    let (network, client) = client_that_finds(&[Listener::Node(OTHER)]).await;
+    let mut watch = client.watch("", Some(7));
+    assert_names_both_clusters(&watch.next_change().await.expect_err("the watch is rejected"));
+
+    assert_eq!(watch.next_change().await.expect("the watch continues"), Change::Gap);
+    let executed = network.executed.lock().expect("no panic").pop().expect("a request");
+    assert_eq!(executed, (OTHER, "GET /v1/watch?prefix= HTTP/1.1".to_owned()));
+}
+
+const GATEWAY_PAGES: [(u16, &str); 7] = [
+    (404, "404 page not found"),
+    (403, "<html>"),
+    (401, ""),
+    (429, ""),
+    (302, ""),
+    (200, "<html>"),
+    (200, r#"{"status":"ok"}"#),
+];
+
+#[tokio::test(start_paused = true)]
+async fn gateway_page_is_failed_attempt_once_client_has_reached_a_node() {
+    for (status, body) in GATEWAY_PAGES {
+        let (_network, client) = client_that_finds(&[Listener::Gateway(status, body)]).await;
+        call(&client).await.unwrap_or_else(|error| panic!("{status} {body}: {error}"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_page_fails_first_contact_at_once() {
+    for (status, body) in GATEWAY_PAGES {
+        let network = Network::default();
+        network.set(&[Listener::Gateway(status, body)]);
+        let result = call(&network.client(Identity::default())).await;
+        assert!(matches!(result, Err(ClientError::Protocol(_))), "{status} {body}: {result:?}");
+    }
+}
