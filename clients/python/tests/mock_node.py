@@ -90,6 +90,7 @@ class Reply:
     body: dict[str, Any] | str = ""
     content_type: str = "application/json"
     then: str = "go on"
+    headers: dict[str, str] = field(default_factory=dict)
 
 
 #: Reads the request and never responds, like a paused node.
@@ -189,6 +190,7 @@ class Node:
         text = reply.body if isinstance(reply.body, str) else json.dumps(reply.body)
         body = text.encode()
         head = f"HTTP/1.1 {reply.status} x\r\nContent-Type: {reply.content_type}\r\n"
+        head += "".join(f"{name}: {value}\r\n" for name, value in reply.headers.items())
         if reply.status == 101:
             return (head + "\r\n").encode()
         if reply.content_type == "text/event-stream":

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from unittest import mock
 
 from cluster import WithCluster
-from mock_node import TEST_TIMEOUT, Node, Reply, eventually, lease, problem, with_escalation
+from mock_node import HANG, TEST_TIMEOUT, Node, Reply, eventually, lease, problem, with_escalation
 from test_faults import HELD, WithNodes, healthy
 
 from oarlock import AsyncClient, Client, LockHeld, LockLost, Terms, UnknownOutcome, WaitEnded
@@ -118,6 +119,38 @@ class LateResponses(WithNodes):
                 Client(node.endpoint, timeout=timeout).holder("b").acquire("a", ttl=600)
             self.assertGreater(len(node.received), 1)
             self.assertLessEqual(len(node.received), 6 + timeout)
+
+
+class OneDeadline(WithNodes):
+    """The requests of an acquire share its timeout."""
+
+    def slow_node(self, first: Reply, delay: float) -> Node:
+        """Starts a node that sends one late response, and then none."""
+
+        def handler(_request):
+            node.handler = lambda _: HANG
+            time.sleep(delay)
+            return first
+
+        self.set(HEDGE_DELAY=TEST_TIMEOUT, ATTEMPT_SECONDS_MAX=TEST_TIMEOUT)
+        node = self.node(handler)
+        return node
+
+    @with_escalation(1, 4, 16)
+    def test_grant_is_returned_if_its_renewal_meets_the_deadline(self, timeout: float) -> None:
+        node = self.slow_node(Reply(200, lease(300_000)), timeout / 2)
+        Client(node.endpoint, timeout=timeout).lock("a", ttl=600).acquire().raise_if_lost()
+
+    @with_escalation(2, 8, 24)
+    def test_further_request_gets_only_the_time_that_is_left(self, timeout: float) -> None:
+        for first, acquire in (
+            (HELD, lambda client: client.lock("a", wait=0.01).acquire()),
+            (EXPIRED, lambda client: client.lock("a").acquire()),
+            (problem("not-upgraded", 503), lambda client: client.once("a", 60, print)),
+        ):
+            client = Client(self.slow_node(first, timeout * 0.7).endpoint, timeout=timeout)
+            # A request that outlasts the deadline is ended by the watchdog, with another message.
+            self.assertRaisesRegex(UnknownOutcome, "^no response arrived", acquire, client)
 
 
 class BusyCaller(WithCluster):

@@ -9,6 +9,7 @@ from unittest import mock
 from mock_node import TEST_TIMEOUT, eventually
 
 from oarlock import _clock, _ticks
+from oarlock._call import Call
 from oarlock._client import finish
 from oarlock._requests import GRACE_MS, Request
 from oarlock.testing import FakeCluster
@@ -51,7 +52,7 @@ class Rules(unittest.TestCase):
         request = Request("POST", "/v1/locks/a", "lease_id", body)
 
         async def wait_and_close(nodes) -> None:
-            stream = await nodes.open_stream(request, TEST_TIMEOUT)
+            stream = await nodes.open_stream(request, Call(TEST_TIMEOUT))
             await stream.read()
             stream.close()
 

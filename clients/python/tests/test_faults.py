@@ -18,6 +18,7 @@ from unittest import mock
 from mock_node import (
     CUT,
     HANG,
+    TEST_TIMEOUT,
     Node,
     ReceivedRequest,
     Reply,
@@ -47,7 +48,7 @@ from oarlock import (
     _pem,
     _resolver,
 )
-from oarlock._engine import engine
+from oarlock._engine import Work, engine
 from oarlock._http import Connection
 
 PLACE = {"lock": "a", "lease_id": "2e" * 16, "position": 1}
@@ -75,8 +76,13 @@ class WithNodes(unittest.TestCase):
         engine().loop.call_soon_threadsafe(forget)
 
     def node(self, handler=healthy) -> Node:
+        async def disconnect() -> None:
+            engine().disconnect(node.endpoint)
+
         node = Node(handler)
         self.addCleanup(node.stop)
+        # A later test may get the same port, and must not inherit what clients know about it.
+        self.addCleanup(lambda: Work(engine(), disconnect).begin().ended.wait(TEST_TIMEOUT))
         return node
 
     def set(self, **values: float) -> None:

@@ -12,11 +12,20 @@ import threading
 from traceback import format_exception
 from unittest import mock
 
-from mock_node import HANG, TEST_TIMEOUT, Node, ReceivedRequest, Reply, eventually, with_escalation
+from mock_node import (
+    HANG,
+    TEST_TIMEOUT,
+    Node,
+    ReceivedRequest,
+    Reply,
+    events,
+    eventually,
+    with_escalation,
+)
 from test_faults import WithNodes, healthy
 from test_settings import CERTIFICATE, PRIVATE_KEY
 
-from oarlock import AsyncClient, Client, SettingsError, Unreachable, _pem
+from oarlock import AsyncClient, Client, SettingsError, UnknownOutcome, Unreachable, _pem
 from oarlock._waits import calls_max
 
 #: `anna:p@ss`, as in a URL and as in a header.
@@ -91,6 +100,41 @@ class DeadConnections(WithNodes):
         self.assertEqual((len(node.requests("DELETE", "")), reads.is_alive()), (1, True))
         respond.set()
         reads.join()
+
+
+class GatewayErrors(WithNodes):
+    """Responses that are not from a node, after a node has responded."""
+
+    PAGES = (
+        *(Reply(status, "<html>", "text/html") for status in (200, 302, 401, 403, 404, 407, 429)),
+        Reply(200, {"status": "ok"}),
+    )
+
+    def test_call_is_retried(self) -> None:
+        self.set(BACKOFF_MAX=0.01)
+        node, pages = self.node(), iter(self.PAGES)
+        client = Client(node.endpoint, timeout=TEST_TIMEOUT)
+        client.inspect("a")
+        node.handler = lambda request: next(pages, None) or healthy(request)
+        client.lock("a").acquire()
+        self.assertEqual(len({it.body["request_id"] for it in node.received[1:]}), 1)
+
+    def test_watch_is_retried(self) -> None:
+        self.set(BACKOFF_MAX=0.01)
+        node, pages = self.node(), iter(self.PAGES)
+        client = Client(node.endpoint, timeout=TEST_TIMEOUT)
+        client.inspect("a")
+        node.handler = lambda _: next(pages, events(then="hang"))
+        client.watch("a").close()
+
+    @with_escalation(0.2, 2, 10)
+    def test_outcome_of_a_write_is_unknown(self, timeout: float) -> None:
+        node = self.node()
+        client = Client(node.endpoint, timeout=timeout)
+        client.inspect("a")
+        for page in self.PAGES:
+            node.handler = lambda _, page=page: page
+            self.assertRaises(UnknownOutcome, client.lock("a").acquire)
 
 
 class TunnelingProxy(Node):

@@ -17,11 +17,10 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from . import _clock
+from ._call import Call
 from ._engine import GRACE_SECONDS, Engine, Watchdog, Work
 from ._errors import (
     LockHeld,
@@ -43,7 +42,7 @@ from ._locking import (
     release,
 )
 from ._log import warn
-from ._nodes import BACKOFF_MAX, BACKOFF_MIN, SHORTEST_WAIT, Nodes
+from ._nodes import BACKOFF_MAX, BACKOFF_MIN, Nodes
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec
 from ._settings import Settings
@@ -90,8 +89,8 @@ class Acquisition:
         self._spec = spec
         self._timeout = timeout
         self._listener = listener
-        #: The deadline of the acquire, on the monotonic clock.
-        self._ends = _clock.monotonic() + spec.wait + timeout
+        #: The deadline of the acquire. It is set when the background thread starts the work.
+        self._call: Call
         #: The task that cancels the wait or releases the locks.
         self._ending: asyncio.Task[Any] | None = None
 
@@ -174,7 +173,8 @@ class Acquisition:
         warn(RELEASE_FAILED, self._spec.names, "the request timed out")
 
     async def _acquire(self) -> HeldLeases:
-        holding = await self._attempt(self._spec, self._timeout)
+        self._call = Call(self._timeout, self._spec.wait)
+        holding = await self._attempt(self._engine.nodes(self._settings))
         if holding.state == "lost" and self._spec.tick is None:
             return await self._acquire_again(holding)
         return holding
@@ -185,16 +185,16 @@ class Acquisition:
             # `end()` ran just before `deliver` created this work, and could not cancel it.
             raise asyncio.CancelledError
         self.watchdog.error = error = late_grant(self._spec.names, late.how)
-        await discard(late, self._timeout, self._ends)
+        await discard(late, self._call)
         backoff = BACKOFF_MIN
-        while (left := self._ends - _clock.monotonic() - backoff) > 0:
+        while self._call.left > backoff:
             await asyncio.sleep(backoff)
             backoff = min(2 * backoff, BACKOFF_MAX)
-            wait = max(left - self._timeout, SHORTEST_WAIT) if self._spec.wait else 0
-            spec = replace(self._spec, wait=wait)
             try:
-                holding = await self._attempt(spec, min(left, self._timeout))
+                holding = await self._attempt(late.nodes)
             except (Unreachable, UnknownOutcome) as failed:
+                if self._call.end_reason:
+                    raise
                 error.__cause__ = failed
                 continue
             except LockHeld as rejected:
@@ -203,13 +203,12 @@ class Acquisition:
                 raise
             if holding.state != "lost":
                 return holding
-            await discard(holding, self._timeout, self._ends)
+            await discard(holding, self._call)
         raise error
 
-    async def _attempt(self, spec: AcquireSpec, timeout: float) -> HeldLeases:
-        nodes = self._engine.nodes(self._settings)
+    async def _attempt(self, nodes: Nodes) -> HeldLeases:
         try:
-            holding = await acquire(nodes, spec, timeout, self._listener)
+            holding = await acquire(nodes, self._spec, self._call, self._listener)
         except LockHeld as rejected:
             if name := self._own_lock(nodes, rejected):
                 mark_held_by_caller(rejected, name)

@@ -236,9 +236,9 @@ class AsyncClient(BaseClient):
 
     async def list(self, prefix: str = "") -> AsyncIterator[LockState]:
         """Yields the locks whose names start with `prefix`."""
-        cursor = None
+        cursor, nodes_of = None, self._same_cluster()
         while True:
-            data = (await _finish(self._send(_requests.page(prefix, cursor)))).data
+            data = (await _finish(self._send(_requests.page(prefix, cursor), nodes_of))).data
             for state in data["locks"]:
                 yield state
             cursor = data.get("cursor")

@@ -15,6 +15,8 @@ from functools import partial
 from typing import Any, Callable, TypeVar
 
 from . import _clock, _jwt
+from ._cluster_change import SILENT_SECONDS
+from ._cluster_id import MISDIRECTED, KnownCluster, WrongClusterError, is_wrong_cluster
 from ._connections import (
     AttemptError,
     CertificateRejectedError,
@@ -129,6 +131,7 @@ class Attempt:
     def __init__(
         self,
         connections: Connections,
+        cluster: KnownCluster,
         request: Request,
         endpoint: Endpoint,
         backoff: float,
@@ -143,6 +146,7 @@ class Attempt:
         #: Whether the request was sent on a pooled connection.
         self.has_reused = False
         self._connections = connections
+        self._cluster = cluster
         #: Called when the node fails, so that later requests prefer another node.
         self._avoid = avoid
         self._request = request
@@ -153,9 +157,11 @@ class Attempt:
         #: Whether a rejected event stream had an unknown outcome. The plain request that follows it
         #: is a separate copy, whose response does not resolve this.
         self._stream_is_ambiguous = False
-        #: Whether the request was sent, regardless of the result.
+        #: The end of the backoff, on the monotonic clock.
+        self._starts_at = _clock.monotonic() + backoff
+        #: Whether the request was sent, with any result except a response of another cluster.
         self.is_sent = False
-        #: Whether the node sent a response, with any status.
+        #: Whether a response arrived, with any status, and not from another cluster.
         self.has_response = False
         #: Whether the attempt ended with a rate rejection.
         self.is_rate_limited = False
@@ -168,6 +174,11 @@ class Attempt:
         not have seen its reply yet.
         """
         return self._last_is_ambiguous or self._stream_is_ambiguous
+
+    @property
+    def may_reach_own_cluster(self) -> bool:
+        """Whether the attempt has a response that is not from another cluster, or is silent."""
+        return self.has_response or _clock.monotonic() - self._starts_at >= SILENT_SECONDS
 
     @property
     def will_reuse(self) -> bool:
@@ -206,9 +217,10 @@ class Attempt:
         try:
             sent_at, response = await self._send(connection, {"Accept": "text/event-stream"})
             if response.content_type == "text/event-stream":
+                self._cluster.record_response(response.status)
                 return EventStream(connection, response, partial(self._avoid, self))
             self._parse_response(response.status, await self._body(response), sent_at)
-            raise AttemptError(f"{self.endpoint} sent no event stream", foreign=True)
+            raise AttemptError(f"{self.endpoint} sent no event stream", not_a_node=True)
         except BaseException:
             connection.abort()
             raise
@@ -231,14 +243,19 @@ class Attempt:
             upgrade = {"Connection": "upgrade", "Upgrade": "oarlock-calls"}
             _, response = await within(hedge_delay, self._send(connection, upgrade))
             if response.status != 101:
-                foreign = response.status < 500 and response.status not in (401, 403, 429)
-                raise AttemptError(f"{self.endpoint} does not support pipelining", foreign)
+                is_final = response.status < 500 and response.status not in (401, 403, 429)
+                why = f"{self.endpoint} does not support pipelining"
+                raise AttemptError(why, not_a_node=is_final)
+            self._cluster.record_response(response.status)
             sent_at, replies, left = _clock.now(), PipelineParser(), list(reversed(requests))
             connection.write(b"".join(map(_serialize, requests)))
             while left:
                 for status, body in replies.feed(await within(hedge_delay, connection.read())):
                     data = json.loads(body) if status == 200 else {}
                     listener(Reply(data, sent_at) if left.pop().expects in data else None)
+        except WrongClusterError:
+            self._avoid(self)
+            raise
         except (DeadlineError, BadResponseError, OSError, ValueError) as error:
             self._avoid(self)
             raise AttemptError(f"{self.endpoint}: {error}") from error
@@ -254,6 +271,9 @@ class Attempt:
             used, accepted = credentials.settings, credentials.tokens.accepted
             try:
                 return await send()
+            except WrongClusterError:
+                # Another cluster says nothing about the credentials.
+                raise
             except (Refused, AttemptError) as error:
                 is_denied = _is_auth_error(error)
                 # A node that rejects a certificate may reset the connection before we can read the
@@ -278,7 +298,10 @@ class Attempt:
         try:
             return await work
         except AttemptError as failed:
-            self._last_is_ambiguous = self._last_is_ambiguous and failed.ambiguous
+            # If a node has responded before, the other server is probably a gateway in front of the
+            # nodes. It may have forwarded the request, whatever its status.
+            is_gateway = failed.not_a_node and self._cluster.has_responded
+            self._last_is_ambiguous &= failed.ambiguous or is_gateway
             if not isinstance(failed, ExhaustedError):
                 self._avoid(self)
             raise
@@ -325,12 +348,14 @@ class Attempt:
         self.address = connection.address
         tokens = self._connections.credentials.tokens
         token = tokens.presented()
-        headers = {**self._connections.headers(self.endpoint, token.value), **headers}
+        common_headers = self._connections.headers(self.endpoint, token.value)
+        headers = {**common_headers, **self._cluster.headers(), **headers}
         sent_at, self.is_sent, self._last_is_ambiguous = _clock.now(), True, True
         try:
             target = self._connections.target(self.endpoint, request.path)
             await connection.send(request.method, target, headers, request.encoded())
             response = await connection.receive()
+            await self._check_cluster(response)
             self.has_response = True
             # Every request of this client goes to a path under /v1/, where nodes check the token.
             if 200 <= response.status < 300 or response.status == 101:
@@ -338,12 +363,24 @@ class Attempt:
             return sent_at, response
         except BadResponseError as error:
             raise AttemptError(
-                f"{self.endpoint}: {error}", foreign=True, ambiguous=False
+                f"{self.endpoint}: {error}", not_a_node=True, ambiguous=False
             ) from error
         except OSError as error:
             if why := certificate_advice(error):
                 raise CertificateRejectedError(f"{self.endpoint}: {why}") from error
             raise AttemptError(f"{self.endpoint}: {error or type(error).__name__}") from error
+
+    async def _check_cluster(self, response: Response) -> None:
+        """Raises `WrongClusterError` if the response is from another cluster."""
+        # The error `other-listener` has the same status.
+        is_rejected = response.status == MISDIRECTED and is_wrong_cluster(
+            await self._body(response)
+        )
+        try:
+            self._cluster.check(str(self.endpoint), response.headers, is_rejected)
+        except WrongClusterError:
+            self.is_sent = False
+            raise
 
     async def _body(self, response: Response) -> bytes:
         try:
@@ -364,10 +401,14 @@ class Attempt:
         except ValueError:
             data = None
         if isinstance(data, dict):
-            self._connections.quorum_hint.record_response(status, data.get("type"))
-            if 200 <= status < 300 and self._request.expects in data:
+            is_reply = 200 <= status < 300 and self._request.expects in data
+            is_problem = status >= 400 and "type" in data and "outcome" in data
+            if is_reply or is_problem:
+                self._cluster.record_response(status)
+                self._connections.quorum_hint.record_response(status, data.get("type"))
+            if is_reply:
                 return Reply(data, sent_at)
-            if status >= 400 and "type" in data and "outcome" in data:
+            if is_problem:
                 is_unsupported = self._request.is_unsupported(data)
                 why = f"{self.endpoint}: {data.get('detail')}"
                 ambiguous = data["outcome"] != "not_done"
@@ -386,7 +427,7 @@ class Attempt:
                 raise rejection(data)
         if status == 407:
             why = f"{self.endpoint}: {proxy_rejection(status)}"
-            raise AttemptError(why, foreign=True, ambiguous=False)
+            raise AttemptError(why, not_a_node=True, ambiguous=False)
         why = f"{self.endpoint} is not an oarlock node, or a proxy responded: status {status}"
         # The error page of a proxy may quote the request, including its credentials.
         if not self._connections.is_forwarded:
@@ -394,7 +435,7 @@ class Attempt:
         # A proxy returns 429 or 5xx when it gets no response from the nodes. One of them may still
         # have received the request.
         by_proxy = status == 429 or status >= 500
-        raise AttemptError(why, foreign=not by_proxy, ambiguous=by_proxy)
+        raise AttemptError(why, not_a_node=not by_proxy, ambiguous=by_proxy)
 
     async def _listen(
         self, listener: Callable[[dict[str, Any]], None], sends_until: float, plain_wait: PlainWait
@@ -422,6 +463,7 @@ class Attempt:
                 # Nodes limit streams separately from plain requests.
                 connection.abort()
                 return await plain_wait.replace(self._exchange())
+            self._cluster.record_response(response.status)
             plain_wait.close()
             events = EventParser()
             while part := await within(STREAM_IDLE_SECONDS, response.read()):

@@ -15,8 +15,9 @@ from typing import Any, Callable, Generic, Literal, TypeVar
 from . import _clock, _holders, _legacy, _requests
 from ._acquisition import Acquisition, Finalizer
 from ._attempt import Reply
+from ._call import Call
 from ._durations import Duration, seconds
-from ._engine import Watchdog, Work, engine
+from ._engine import Engine, Watchdog, Work, engine
 from ._identity import Identity
 from ._jwt import quoted
 from ._locking import QueueListener, lost
@@ -30,6 +31,8 @@ from ._types import ClusterState, Event, Grant, Leader, Wanted
 from ._watch import EventSource, LeaderSource, Source
 
 T = TypeVar("T")
+#: Returns the nodes that a call uses. Runs on the background loop of the given engine.
+NodesOf = Callable[[Engine], Nodes]
 
 #: The number of enclosing leases that one request can list.
 _ENCLOSING_MAX = 256
@@ -49,11 +52,12 @@ class BaseClient:
         insecure: bool = False,
         proxy: str | None = None,
         audience: str | None = None,
+        cluster: str | None = None,
     ) -> None:
         variables = self._variables()
         self._timeout = seconds(timeout, "timeout", 0.001, 86_400)
         self._settings = read_settings(
-            endpoints, token, ca, cert, key, insecure, variables, proxy, audience
+            endpoints, token, ca, cert, key, insecure, variables, proxy, audience, cluster
         )
         self._owner = clean(variables.get("OARLOCK_OWNER", "")) or None
         self._holder = clean(variables.get("OARLOCK_AS", "")) or None
@@ -89,37 +93,47 @@ class BaseClient:
         _requests.check_holder(name)
         return name
 
+    def _same_cluster(self) -> NodesOf:
+        """Returns a function that keeps its first result, for work that must stay in a cluster."""
+        return functools.cache(lambda background: background.nodes(self._settings))
+
     def _call(
         self,
         what: str,
         function: Callable[[Nodes], Coroutine[Any, Any, T]],
         wait: float = 0,
         is_write: bool = True,
+        nodes_of: NodesOf | None = None,
     ) -> Watchdog[T]:
         """Prepares a call for the background thread, without starting it."""
         background = engine()
 
         async def run() -> T:
-            return await function(background.nodes(self._settings))
+            nodes = nodes_of(background) if nodes_of else background.nodes(self._settings)
+            return await function(nodes)
 
         return Watchdog(Work(background, run), what, self._timeout, wait, is_write)
 
-    def _send(self, request: Request) -> Watchdog[Reply]:
+    def _send(self, request: Request, nodes_of: NodesOf | None = None) -> Watchdog[Reply]:
         what = f"{request.method} {request.path.partition('?')[0]}"
         return self._call(
-            what, lambda nodes: _legacy.send(nodes, request, self._timeout), 0, request.is_write
+            what,
+            lambda nodes: _legacy.send(nodes, request, Call(self._timeout)),
+            0,
+            request.is_write,
+            nodes_of,
         )
 
     def _events(
         self, name: str | None, prefix: str | None, from_revision: int | None
     ) -> Feed[Event]:
         watched = _requests.watched_prefix(name, prefix, from_revision)
-        nodes = functools.partial(engine().nodes, self._settings)
+        nodes = functools.partial(self._same_cluster(), engine())
         source = EventSource(nodes, self._timeout, watched, name is not None, from_revision)
         return Feed(source, f"watching `{watched}`", self._timeout)
 
     def _leaders(self, name: str) -> Feed[Leader | None]:
-        nodes = functools.partial(engine().nodes, self._settings)
+        nodes = functools.partial(self._same_cluster(), engine())
         return Feed(LeaderSource(nodes, self._timeout, name), f"observing `{name}`", self._timeout)
 
     def _acquisition(self, spec: AcquireSpec, listener: QueueListener) -> Acquisition:
@@ -155,7 +169,7 @@ class BaseClient:
     def _status(self) -> Watchdog[ClusterState]:
         async def status(nodes: Nodes) -> ClusterState:
             request = Request("GET", "/v1/cluster", "members")
-            replies = await nodes.each(request, self._timeout, node_limit=3.0)
+            replies = await nodes.each(request, Call(self._timeout), node_limit=3.0)
             states: list[Any] = [reply.data for reply in replies]
             serving = [state for state in states if state["ready"] and state["leader_id"]]
             found: ClusterState = (serving or states)[0]

@@ -77,8 +77,13 @@ class Client(BaseClient):
 
     Omitted arguments default to the environment variables that the CLI uses: `OARLOCK_ENDPOINTS`,
     `OARLOCK_ACCESS_TOKEN`, `OARLOCK_TOKEN_FILE`, `OARLOCK_AUDIENCE`, `OARLOCK_CA`, `OARLOCK_CERT`,
-    `OARLOCK_KEY`, `OARLOCK_INSECURE`, `OARLOCK_PROXY`, `OARLOCK_OWNER` and `OARLOCK_AS`. `timeout`
-    limits each call including its retries, but excluding the time spent waiting for a lock.
+    `OARLOCK_KEY`, `OARLOCK_INSECURE`, `OARLOCK_PROXY`, `OARLOCK_CLUSTER`, `OARLOCK_OWNER` and
+    `OARLOCK_AS`. `timeout` limits each call including its retries, but excluding the time spent
+    waiting for a lock.
+
+    A client uses only the cluster that it reached first, until all endpoints have belonged to
+    another one for a whole `timeout`. `cluster` names the cluster's ID in advance, and prevents
+    that change. `OARLOCK_CLUSTER` applies only if `endpoints` is omitted.
 
     `token` is an access token or a JWT. In GitHub Actions, `audience` replaces it: the client then
     fetches the job's ID token at its first call, and refreshes it in the background.
@@ -257,9 +262,9 @@ class Client(BaseClient):
 
     def list(self, prefix: str = "") -> Iterator[LockState]:
         """Yields the locks whose names start with `prefix`."""
-        cursor = None
+        cursor, nodes_of = None, self._same_cluster()
         while True:
-            data = finish(self._send(_requests.page(prefix, cursor))).data
+            data = finish(self._send(_requests.page(prefix, cursor), nodes_of)).data
             yield from data["locks"]
             cursor = data.get("cursor")
             if cursor is None:
@@ -292,7 +297,8 @@ class Watch(Generic[T]):
     """An endless iterator over events or leaders, with one connection. Close it, or use `with`.
 
     It raises `Unreachable` if no node responds for the client's `timeout`. Iterating again resumes
-    at the same position.
+    at the same position, unless the client has changed its cluster: that ends the watch, which then
+    keeps raising the error.
     """
 
     def __init__(self, feed: Feed[T]) -> None:

@@ -33,10 +33,10 @@ CATCH_UP_STEPS = 16
 class AttemptError(Exception):
     """An attempt failed without a definite response. Another node may succeed."""
 
-    def __init__(self, why: str, foreign: bool = False, ambiguous: bool = True) -> None:
+    def __init__(self, why: str, not_a_node: bool = False, ambiguous: bool = True) -> None:
         super().__init__(why)
         #: Whether the response came from a server that is not an oarlock node.
-        self.foreign = foreign
+        self.not_a_node = not_a_node
         #: Whether the request may have been applied, provided that it was sent.
         self.ambiguous = ambiguous
 
@@ -165,7 +165,7 @@ class Connections:
         except DeadlineError:
             raise AttemptError(f"{target}: connecting timed out") from None
         except ProxyRejectedError as error:
-            raise AttemptError(f"{target}: {error}", foreign=True) from error
+            raise AttemptError(f"{target}: {error}", not_a_node=True) from error
         except (OSError, UnicodeError) as error:
             if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
                 self.exhaustion = describe_exhaustion(error)
@@ -187,13 +187,14 @@ class Connections:
         """Returns the pool of idle connections to an endpoint."""
         if self._tls is not self.settings.tls:
             self.close()
-            self._tls, self._pools = self.settings.tls, {}
+            self._tls = self.settings.tls
         return self._pools.setdefault(endpoint, Pool())
 
     def close(self) -> None:
-        """Closes all idle connections."""
+        """Closes all idle connections. Those in use are closed after their responses."""
         for pool in self._pools.values():
             pool.close()
+        self._pools = {}
 
     @property
     def is_forwarded(self) -> bool:

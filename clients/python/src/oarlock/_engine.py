@@ -22,6 +22,7 @@ from collections.abc import Coroutine
 from typing import Any, Callable, Generic, TypeVar
 
 from . import _clock
+from ._cluster_id import known_clusters
 from ._connections import describe_exhaustion
 from ._errors import UnknownOutcome, Unreachable
 from ._event import OneShotEvent
@@ -207,10 +208,13 @@ class Engine:
             self.call(bool)
 
     def nodes(self, settings: Settings) -> Nodes:
-        """Returns the shared `Nodes` for these settings. Must run on the background loop."""
-        if settings.source not in self._nodes:
-            self._nodes[settings.source] = Nodes(settings, self.waits)
-        nodes = self._nodes[settings.source]
+        """Returns the shared `Nodes` for these settings. Must run on the background loop.
+
+        A call must keep the result. After a change of the cluster, this returns another object.
+        """
+        nodes = self._nodes.get(settings.source)
+        if nodes is None or nodes.scope.end_reason:
+            nodes = self._nodes[settings.source] = Nodes(settings, self.waits)
         nodes.connections.credentials.offer(settings)
         return nodes
 
@@ -235,9 +239,8 @@ class Engine:
         """
         for source in [it for it in self._nodes if endpoint in map(str, it.endpoints)]:
             nodes = self._nodes.pop(source)
-            nodes.connections.close()
-            if nodes.id_token is not None:
-                nodes.id_token.stop()
+            nodes.close()
+            del known_clusters[source]
             for holding in {it for held in self.held.values() for it in held if it.nodes is nodes}:
                 holding.release()
 

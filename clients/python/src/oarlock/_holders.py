@@ -15,6 +15,7 @@ from typing import Any
 
 from . import _clock
 from ._attempt import Reply
+from ._call import Call
 from ._connections import DeadlineError, within
 from ._durations import Duration
 from ._errors import Refused, UnknownOutcome, Unreachable, late_grant, may_be_own_grant
@@ -41,17 +42,19 @@ async def acquire(
     nodes: Nodes, spec: AcquireSpec, timeout: float, listener: QueueListener
 ) -> Grant:
     """Acquires a lock for a named holder, waiting for up to `spec.wait` seconds."""
-    ends = _clock.monotonic() + spec.wait
-    if grant := await _acquire_held(nodes, spec, ends, timeout, listener):
+    call = Call(timeout, spec.wait)
+    if grant := await _acquire_held(nodes, spec, call, listener):
         return grant
     error, backoff = late_grant(spec.names), BACKOFF_MIN
-    while (left := ends + timeout - _clock.monotonic() - backoff) > 0:
+    while call.left > backoff:
         await asyncio.sleep(backoff)
         backoff = min(2 * backoff, BACKOFF_MAX)
         try:
-            if grant := await _acquire_held(nodes, spec, ends, min(left, timeout), listener):
+            if grant := await _acquire_held(nodes, spec, call, listener):
                 return grant
         except (Unreachable, UnknownOutcome) as failed:
+            if call.end_reason:
+                raise
             raise error from failed
         except Refused as rejected:
             if may_be_own_grant(rejected):
@@ -61,11 +64,11 @@ async def acquire(
 
 
 async def _acquire_held(
-    nodes: Nodes, spec: AcquireSpec, ends: float, timeout: float, listener: QueueListener
+    nodes: Nodes, spec: AcquireSpec, call: Call, listener: QueueListener
 ) -> Grant | None:
     """Acquires once. Returns `None` for a late grant, whichever side detects its expiry."""
     try:
-        reply = await _acquire_once(nodes, spec, ends, timeout, listener)
+        reply = await _acquire_once(nodes, spec, call, listener)
     except Refused as rejected:
         if rejected.type == "lease-gone" and rejected.problem.get("how") == "expired":
             return None
@@ -76,36 +79,33 @@ async def _acquire_held(
 
 
 async def _acquire_once(
-    nodes: Nodes, spec: AcquireSpec, ends: float, timeout: float, listener: QueueListener
+    nodes: Nodes, spec: AcquireSpec, call: Call, listener: QueueListener
 ) -> Reply:
     async def try_now() -> Reply:
-        spare = max(ends - _clock.monotonic(), 0)
-        return await nodes.acquire(spec.request(0, new_request_id()), timeout, spare)
+        return await nodes.acquire(spec.request(0, new_request_id()), call)
 
     if not spec.wait:
         return await try_now()
-    wait = partial(_wait, nodes, spec, ends, timeout, listener)
-    return await nodes.waits.run((nodes, spec.key), ends, try_now, wait, None)
+    wait = partial(_wait, nodes, spec, call, listener)
+    return await nodes.waits.run((nodes, spec.key), call, try_now, wait, None)
 
 
-async def _wait(
-    nodes: Nodes, spec: AcquireSpec, ends: float, timeout: float, listener: QueueListener
-) -> Reply:
+async def _wait(nodes: Nodes, spec: AcquireSpec, call: Call, listener: QueueListener) -> Reply:
     # JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
     wait_max = REQUEST_WAIT_MAX if nodes.connections.settings.has_jwt else LEGACY_WAIT_MAX
     replaces_wait = False
     while True:
-        left = max(ends - _clock.monotonic(), 0.001)
+        left = max(call.wait_left, 0.001)
         wait = min(left, wait_max)
         resend_after = _RESEND_AFTER if wait_max == LEGACY_WAIT_MAX else wait_max / 2
         request = replace(spec.request(wait, new_request_id()), replaces_wait=replaces_wait)
-        following = nodes.follow(request, wait + timeout, listener)
+        following = nodes.follow(request, call, listener)
         try:
             return await (following if wait == left else within(resend_after, following))
         except DeadlineError:
             replaces_wait = True
         except Refused as rejected:
-            if not may_requeue(rejected) or _clock.monotonic() >= ends:
+            if not may_requeue(rejected) or not call.wait_left:
                 raise
             replaces_wait = False
 

@@ -162,8 +162,11 @@ class Response:
 
     def __init__(self, status: int, headers: dict[str, str], reader: asyncio.StreamReader) -> None:
         self.status = status
+        #: The headers, with lowercase names.
+        self.headers = headers
         self.content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
         self._reader = reader
+        self._body: bytes | None = None
         self._chunked = headers.get("transfer-encoding", "").lower() == "chunked"
         length = headers.get("content-length", "")
         self._left: int | None = int(length) if length.isascii() and length.isdigit() else None
@@ -204,14 +207,17 @@ class Response:
             self._ended = True
 
     async def read_all(self, size_max: int = RESPONSE_BYTES_MAX) -> bytes:
-        """Returns the whole body."""
+        """Returns the whole body. A second call returns it again."""
+        if self._body is not None:
+            return self._body
         parts, size = list[bytes](), 0
         while part := await self.read():
             parts.append(part)
             size += len(part)
             if size > size_max:
                 raise BadResponseError(f"the response is larger than {size_max} bytes")
-        return b"".join(parts)
+        self._body = b"".join(parts)
+        return self._body
 
 
 class PipelineParser:

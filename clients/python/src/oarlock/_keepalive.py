@@ -77,6 +77,11 @@ class KeepAliveScheduler:
             self._timer.cancel()
             self._timer = None
 
+    def report_losses(self) -> None:
+        """Reports the leases that are lost, without waiting for the next check."""
+        for one in tuple(self._grants):
+            one.check()
+
     def check_within(self, seconds: float) -> None:
         """Ensures that the next check of all leases happens within `seconds`."""
         if not self._grants:

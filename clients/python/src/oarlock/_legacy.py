@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ._attempt import Reply
+from ._call import Call
 from ._errors import NotHeld, Refused
 from ._nodes import Nodes
 from ._requests import LEGACY_WAIT_MAX, AcquireSpec, Request, holder_state
@@ -26,7 +27,7 @@ _MIN_HOLD_FRACTION = 0.9
 
 
 async def acquire_request(
-    nodes: Nodes, spec: AcquireSpec, wait: float, request_id: str, timeout: float
+    nodes: Nodes, spec: AcquireSpec, wait: float, request_id: str, call: Call
 ) -> Request:
     """Builds the older form of an acquire.
 
@@ -34,7 +35,7 @@ async def acquire_request(
     """
     identity, terms = spec.identity, spec.terms
     if identity.is_inherited:
-        holder = identity.holder if await _can_join(nodes, spec, timeout) else None
+        holder = identity.holder if await _can_join(nodes, spec, call) else None
         identity = replace(identity, holder=holder, is_inherited=False)
     if spec.tick is not None:
         terms = replace(terms or Terms(), min_hold=spec.tick.period * _MIN_HOLD_FRACTION)
@@ -42,31 +43,31 @@ async def acquire_request(
     return older.request(min(wait, LEGACY_WAIT_MAX), request_id)
 
 
-async def _can_join(nodes: Nodes, spec: AcquireSpec, timeout: float) -> bool:
+async def _can_join(nodes: Nodes, spec: AcquireSpec, call: Call) -> bool:
     """Returns whether the named holder holds or waits for one of the locks.
 
     An inherited name may be sent only in that case. Otherwise all threads of the program would
     share every lock under that name.
     """
     try:
-        state = (await nodes.send(holder_state(str(spec.identity.holder)), timeout)).data
+        state = (await nodes.send(holder_state(str(spec.identity.holder)), call)).data
     except NotHeld:
         return False
     locks = {it["lock"] for it in state["leases"] + state["waiting"] if "freeze" not in it}
     return any(claim.name in locks for claim in spec.claims)
 
 
-async def send(nodes: Nodes, request: Request, timeout: float) -> Reply:
+async def send(nodes: Nodes, request: Request, call: Call) -> Reply:
     """Sends any request other than an acquire.
 
     An older cluster does not accept a request id in the renewal or release of a named holder.
     Without the id, such a request is sent at most once.
     """
     try:
-        return await nodes.send(request, timeout)
+        return await nodes.send(request, call)
     except Refused as rejected:
         if not request.needs_fallback(rejected.problem):
             raise
     body = {name: value for name, value in (request.body or {}).items() if name != "request_id"}
     older = replace(request, body=body, idempotent=False, has_fallback=False)
-    return await nodes.send(older, timeout)
+    return await nodes.send(older, call)

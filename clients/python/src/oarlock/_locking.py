@@ -20,6 +20,7 @@ from typing import Any, Callable
 
 from . import _clock, _legacy, _ticks
 from ._attempt import Reply
+from ._call import Call
 from ._errors import (
     LockHeld,
     LockLost,
@@ -74,25 +75,25 @@ class _RequestId:
 
 
 async def acquire(
-    nodes: Nodes, spec: AcquireSpec, timeout: float, listener: QueueListener
+    nodes: Nodes, spec: AcquireSpec, call: Call, listener: QueueListener
 ) -> HeldLeases:
-    """Acquires the locks, waiting for up to `spec.wait` seconds. The result may be lost already."""
-    ends = _clock.monotonic() + spec.wait
+    """Acquires the locks, waiting until `call.wait_ends`. The result may be lost already."""
+    ends = call.wait_ends
     request_id = _RequestId()
 
     async def try_now() -> HeldLeases:
-        sends_until = _clock.monotonic() + timeout
+        sends_until = call.request_ends()
         while True:
             try:
-                return await _acquire_once(nodes, spec, request_id, timeout, 0, ends, listener)
+                return await _acquire_once(nodes, spec, request_id, call, 0, listener)
             except Refused as rejected:
                 _check_requeue(spec, rejected, max(ends, sends_until))
 
     async def wait_in_queue() -> HeldLeases:
         while True:
-            wait = min(max(ends - _clock.monotonic(), 0.001), REQUEST_WAIT_MAX)
+            wait = min(max(call.wait_left, 0.001), REQUEST_WAIT_MAX)
             try:
-                return await _acquire_once(nodes, spec, request_id, timeout, wait, ends, listener)
+                return await _acquire_once(nodes, spec, request_id, call, wait, listener)
             except WaitTimeout:
                 # Below feature level 7, a longer wait ends after an hour.
                 if wait <= LEGACY_WAIT_MAX or _clock.monotonic() >= ends:
@@ -107,7 +108,7 @@ async def acquire(
             raise
         # The traceback would keep the frames of the request alive for the whole wait.
         first = rejected.with_traceback(None)
-    return await nodes.waits.run((nodes, spec.key), ends, try_now, wait_in_queue, first)
+    return await nodes.waits.run((nodes, spec.key), call, try_now, wait_in_queue, first)
 
 
 def _check_requeue(spec: AcquireSpec, rejected: Refused, ends: float) -> None:
@@ -131,15 +132,12 @@ async def _acquire_once(
     nodes: Nodes,
     spec: AcquireSpec,
     request_id: _RequestId,
-    timeout: float,
+    call: Call,
     wait: float,
-    ends: float,
     listener: QueueListener,
 ) -> HeldLeases:
-    """Sends one acquire request, which waits in the queues for up to `wait` seconds.
-
-    `ends` is the end of the caller's whole wait, on the monotonic clock.
-    """
+    """Sends one acquire request, which waits in the queues for up to `wait` seconds."""
+    timeout = call.timeout
     #: The lease ids from the `queued` events, by lock name.
     places: dict[str, str | None] = {}
     #: Set once cleanup can proceed: all lease ids are known, or the request has finished.
@@ -159,16 +157,16 @@ async def _acquire_once(
     async def take() -> HeldLeases:
         try:
             reply = await _send_acquire(
-                nodes, spec, request_id.value, timeout, wait, ends, place, sent, cancelled
+                nodes, spec, request_id.value, call, wait, place, sent, cancelled
             )
         except Refused:
             request_id.replace()
             raise
         request_id.replace()
         is_named = spec.identity.holder is not None
-        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold, is_named)
+        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold, is_named, timeout)
         try:
-            await holding.confirm(max(ends + timeout - _clock.monotonic(), LATE_GRANT_SECONDS_MIN))
+            await holding.confirm(max(call.left, LATE_GRANT_SECONDS_MIN))
         except BaseException:
             if spec.tick is None:
                 await _clean_up(_release_leases(nodes, holding.lease_ids, timeout))
@@ -207,9 +205,8 @@ async def _send_acquire(
     nodes: Nodes,
     spec: AcquireSpec,
     request_id: str,
-    timeout: float,
+    call: Call,
     wait: float,
-    ends: float,
     listener: QueueListener,
     sent: asyncio.Event,
     cancelled: asyncio.Event,
@@ -220,9 +217,8 @@ async def _send_acquire(
         try:
             if wait:
                 sent.set()
-                return await nodes.follow(request, wait + timeout, listener, cancelled)
-            spare = max(ends - _clock.monotonic(), 0)
-            return await nodes.acquire(request, timeout, spare, sent.set, cancelled)
+                return await nodes.follow(request, call, listener, cancelled)
+            return await nodes.acquire(request, call, sent.set, cancelled)
         except LockHeld as rejected:
             if spec.tick is not None:
                 _ticks.raise_if_taken(rejected, is_legacy)
@@ -234,7 +230,7 @@ async def _send_acquire(
     except Refused as rejected:
         if not request.needs_fallback(rejected.problem):
             raise
-    older = await _legacy.acquire_request(nodes, spec, wait, request_id, timeout)
+    older = await _legacy.acquire_request(nodes, spec, wait, request_id, call)
     return await send(older, is_legacy=True)
 
 
@@ -249,11 +245,12 @@ async def release(holding: HeldLeases, timeout: float) -> None:
         return
     left = holding.remaining()
     if not holding.release():
-        await _clean_up(_release_leases(holding.nodes, holding.lease_ids, LOST_RELEASE_SECONDS_MAX))
+        limit = LOST_RELEASE_SECONDS_MAX
+        await _clean_up(_release_leases(holding.nodes, holding.lease_ids, timeout, limit))
         raise lost(holding)
     try:
         limit = min(timeout, max(left, LOST_RELEASE_SECONDS_MAX))
-        await _release_leases(holding.nodes, holding.lease_ids, limit)
+        await _release_leases(holding.nodes, holding.lease_ids, timeout, limit)
     except Refused as rejected:
         if rejected.type not in _LEASE_ENDED:
             warn(RELEASE_FAILED, holding.names, rejected)
@@ -264,15 +261,15 @@ async def release(holding: HeldLeases, timeout: float) -> None:
         warn(RELEASE_FAILED, holding.names, error)
 
 
-async def discard(holding: HeldLeases, timeout: float, ends: float) -> None:
-    """Releases a grant that was lost before the program received it. Waits until `ends` at most.
+async def discard(holding: HeldLeases, call: Call) -> None:
+    """Releases a grant that was lost before the program received it. Waits until the deadline.
 
     Each request under a holder name has a lease of its own, so other jobs keep the lock.
     """
     holding.release()
-    releasing = _in_background(_release_leases(holding.nodes, holding.lease_ids, timeout))
-    limit = max(ends - _clock.monotonic(), LATE_GRANT_SECONDS_MIN)
-    await asyncio.wait({releasing}, timeout=min(limit, timeout + LATE_GRANT_SECONDS_MIN))
+    releasing = _in_background(_release_leases(holding.nodes, holding.lease_ids, call.timeout))
+    limit = max(call.left, LATE_GRANT_SECONDS_MIN)
+    await asyncio.wait({releasing}, timeout=min(limit, call.timeout + LATE_GRANT_SECONDS_MIN))
 
 
 def lost(holding: HeldLeases) -> LockLost:
@@ -290,13 +287,19 @@ def lost(holding: HeldLeases) -> LockLost:
     )
 
 
-async def _release_leases(nodes: Nodes, lease_ids: Iterable[str], limit: float) -> None:
+async def _release_leases(
+    nodes: Nodes, lease_ids: Iterable[str], timeout: float, limit: float | None = None
+) -> None:
     """Releases leases. For a lease that is still queued, this cancels the wait."""
+    if nodes.scope.end_reason:
+        # The leases belong to a cluster that the endpoints no longer reach.
+        return
     requests = [
         Request("DELETE", f"/v1/leases/{it}", "released", maintains_lease=True) for it in lease_ids
     ]
     replies = await asyncio.gather(
-        *(nodes.send(request, limit) for request in requests), return_exceptions=True
+        *(nodes.send(request, Call(timeout, limit=limit)) for request in requests),
+        return_exceptions=True,
     )
     for reply in replies:
         if isinstance(reply, BaseException):

@@ -18,7 +18,11 @@ the pool's connections, the retry therefore succeeds, also with a single endpoin
 A renewal has a fixed deadline, so it is hedged at a steady pace, and its backoff stays short.
 Behind a load balancer, each new connection is another chance to reach a working node.
 
-If every node rejects the client certificate, the call fails early, since retries cannot help.
+If every node rejects the client certificate, the call fails early, since retries cannot help. It
+also does if no endpoint is an oarlock node, unless a node has responded before.
+
+A response of another cluster counts as not applied. `_cluster_change.py` describes what happens if
+all endpoints keep responding so.
 """
 
 from __future__ import annotations
@@ -27,12 +31,16 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from typing import Any, Callable, TypeVar
 
 from . import _clock
 from ._attempt import PIPELINE_UPGRADE, Attempt, EventStream, PlainWait, Reply
+from ._call import Call
+from ._cluster_change import ClusterChangedError, ClusterScope
+from ._cluster_id import KnownCluster, WrongClusterError, describe_cluster, known_clusters
 from ._connections import (
+    LATE_SECONDS,
     AttemptError,
     CertificateRejectedError,
     Connections,
@@ -49,6 +57,7 @@ from ._errors import (
     UnknownOutcome,
     Unreachable,
     certificate_error,
+    cluster_changed,
 )
 from ._id_token import IdTokenRefresher
 from ._keepalive import KeepAliveScheduler
@@ -116,9 +125,12 @@ class Nodes:
     def __init__(self, settings: Settings, waits: WaitBudget) -> None:
         self.waits = waits
         self._endpoints = settings.endpoints
+        source = self.source = settings.source
+        self.cluster = known_clusters.setdefault(source, KnownCluster(source.cluster_id))
+        self.scope = ClusterScope()
         self.connections = Connections(settings)
         self.id_token: IdTokenRefresher | None = None
-        if request := settings.source.id_token:
+        if request := source.id_token:
             self.id_token = IdTokenRefresher(request, self.connections.credentials)
         #: Index of the node to try first. It advances when that node fails.
         self._first = 0
@@ -130,20 +142,21 @@ class Nodes:
         self._renewal_slots = asyncio.Semaphore(calls_max())
         self._release_slots = asyncio.Semaphore(calls_max())
 
-    async def send(self, request: Request, limit: float) -> Reply:
-        """Sends a request with retries, and returns the reply within `limit` seconds."""
+    async def send(self, request: Request, call: Call) -> Reply:
+        """Sends a request with retries, and returns the reply."""
         slots = self._release_slots if request.maintains_lease else self._slots
-        return await self._send_limited(_RetryState(self, request, limit), limit, slots)
+        with self._retrying(request, call) as state:
+            return await self._send_limited(state, slots)
 
-    async def renew(self, request: Request, limit: float, hedge_delay: float) -> Reply:
+    async def renew(self, request: Request, call: Call, hedge_delay: float) -> Reply:
         """Sends the renewal of a lease."""
-        state = _RetryState(self, request, limit)
-        # Retry until the very end: even a last-moment renewal can save the lock.
-        state.sends_until = math.inf
-        state.backoff_max = hedge_delay / 2
         # The renewals of new grants are not urgent, and must not take the slots of held locks.
         slots = self._renewal_slots if is_urgent() else self._release_slots
-        return await self._send_limited(state, limit, slots, hedge_delay)
+        with self._retrying(request, call) as state:
+            # Retry until the very end: even a last-moment renewal can save the lock.
+            state.sends_until = math.inf
+            state.backoff_max = hedge_delay / 2
+            return await self._send_limited(state, slots, hedge_delay)
 
     async def send_pipelined(
         self,
@@ -177,45 +190,47 @@ class Nodes:
                 return
             attempt = self.attempt(PIPELINE_UPGRADE, endpoint, 0)
             try:
-                await attempt.run_pipelined(requests[completed:], silence_max, note)
+                with self.scope.enter():
+                    await attempt.run_pipelined(requests[completed:], silence_max, note)
+                return
+            except ClusterChangedError:
                 return
             except AttemptError as failed:
-                unsupported += failed.foreign
+                unsupported += failed.not_a_node
         if unsupported == len(self._endpoints):
             self._pipeline_retry_at = _clock.monotonic() + PIPELINE_RETRY_SECONDS
 
     async def acquire(
         self,
         request: Request,
-        limit: float,
-        spare: float = 0,
+        call: Call,
         on_send: Callable[[], object] = bool,
         cancelled: asyncio.Event | None = None,
     ) -> Reply:
         """Sends an acquire that does not wait in the cluster's queue.
 
-        `spare` is the rest of the caller's wait. Up to that many seconds behind other requests of
-        this process, or behind a rate limit, do not count towards `limit`. `on_send` is called when
-        the request stops waiting for the other requests. `cancelled` closes the `SendGate`.
+        While the caller's wait lasts, time behind other requests of this process or behind a rate
+        limit does not count towards the timeout. `on_send` is called when the request stops waiting
+        for the other requests. `cancelled` closes the `SendGate`.
 
         The cluster does not record an immediate rejection for deduplication. If the request was
         hedged, a delayed copy at an unresponsive node could therefore acquire the locks after this
         call has reported a failure. To make the rejection final, the request is sent once more with
         a wait of 1 ms. The cluster records that outcome and returns it for all copies.
         """
-        state = _RetryState(self, request, limit, cancelled)
-        state.on_attempt = on_send
-        if spare:
-            state.allow_wait(spare, overtime=limit)
         try:
-            return await self._send_limited(state, limit, self._slots, spare=spare)
+            with self._retrying(request, call, cancelled) as state:
+                state.on_attempt = on_send
+                if spare := call.wait_left:
+                    state.allow_wait(spare)
+                return await self._send_limited(state, self._slots, spare=spare)
         except LockHeld as rejected:
             if state.copies < 2:
                 raise
             state.gate.check()
             try:
-                state = _RetryState(self, request.with_wait(SHORTEST_WAIT), limit)
-                return await self._send_limited(state, limit, self._slots, spare=spare)
+                with self._retrying(request.with_wait(SHORTEST_WAIT), call) as state:
+                    return await self._send_limited(state, self._slots, spare=call.wait_left)
             except OarlockError as error:
                 if isinstance(error, Refused) and not is_inconclusive(error):
                     raise rejected from None
@@ -224,31 +239,62 @@ class Nodes:
                     f"request; such a grant expires after its TTL ({error})"
                 ) from error
 
-    async def _prepare(self, limit: float) -> float:
-        """Waits for the first address and the first ID token. Returns the rest of `limit`."""
-        ends = _clock.monotonic() + limit
-        await self.connections.wait_for_address(limit)
-        if _clock.monotonic() >= ends and (problem := self.connections.lookup_problem()):
+    @contextlib.contextmanager
+    def _retrying(
+        self, request: Request, call: Call, cancelled: asyncio.Event | None = None, wait: float = 0
+    ) -> Iterator[_RetryState]:
+        """Provides the state for the attempts of a request. Raises if the cluster changes."""
+        state = _RetryState(self, request, call, cancelled, wait)
+        try:
+            with self.scope.enter():
+                yield state
+        except ClusterChangedError as changed:
+            call.end_reason = str(changed)
+            # A client that was given its cluster's ID fails only this call.
+            if not self.scope.end_reason and self.source.cluster_id is None:
+                self._change_cluster(call.rejections.cluster_id, call.end_reason)
+            call.rejections.reset()
+            raise cluster_changed(call.end_reason, is_ambiguous=state.is_ambiguous) from None
+        finally:
+            state.close()
+
+    def _change_cluster(self, cluster_id: str | None, reason: str) -> None:
+        """Ends all that uses this object, and makes later calls use another cluster."""
+        successor = known_clusters[self.source] = KnownCluster(cluster_id)
+        successor.has_responded = True
+
+        self.scope.end(reason)
+        self.scheduler.report_losses()
+        self.waits.retry_all(self)
+        self.close()
+
+    def close(self) -> None:
+        """Closes the idle connections, and stops refreshing the ID token."""
+        self.connections.close()
+        if self.id_token is not None:
+            self.id_token.stop()
+
+    async def _prepare(self, state: _RetryState) -> None:
+        """Waits for the first address and the first ID token."""
+        await self.connections.wait_for_address(state.left)
+        if state.left <= 0 and (problem := self.connections.lookup_problem()):
             raise Unreachable(_unreachable(problem))
         if self.id_token is not None:
-            await self.id_token.wait_for_token(ends - _clock.monotonic())
-        return ends - _clock.monotonic()
+            await self.id_token.wait_for_token(state.left)
 
     async def _send_limited(
         self,
         state: _RetryState,
-        limit: float,
         slots: asyncio.Semaphore,
         steady_delay: float | None = None,
         spare: float = 0,
     ) -> Reply:
         began = _clock.monotonic()
-        left = await self._prepare(limit)
+        await self._prepare(state)
         try:
             # Time spent waiting for a slot does not count towards the hedging delay.
-            await within(
-                left + min(spare, SPARE_SECONDS_MAX), slots.acquire(), lambda _: slots.release()
-            )
+            limit = state.left + min(spare, SPARE_SECONDS_MAX)
+            await within(limit, slots.acquire(), lambda _: slots.release())
         except DeadlineError:
             raise Unreachable(
                 "the request timed out behind other requests of this process; check whether the "
@@ -268,12 +314,11 @@ class Nodes:
         try:
             while (left := state.left) > 0:
                 if len(waiting) >= OPEN_ATTEMPTS_MAX:
-                    waiting.pop(2).cancel()
+                    state.abandon(waiting.pop(2))
                 attempt = state.next()
                 # Even a short timeout must leave time to replace a dead pooled connection.
                 delay = min(hedge_delay, left / 2) if attempt.will_reuse else hedge_delay
-                newest = asyncio.ensure_future(attempt.run(left))
-                newest.add_done_callback(_retrieve)
+                newest = state.start(attempt, attempt.run(left))
                 waiting.append(newest)
                 hedge_at = _clock.monotonic() + delay + (0 if steady_delay else attempt.backoff)
                 if not state.request.idempotent:
@@ -293,12 +338,13 @@ class Nodes:
         finally:
             for task in waiting:
                 task.cancel()
+        state.check_cluster()
         raise state.failure()
 
     async def follow(
         self,
         request: Request,
-        limit: float,
+        call: Call,
         listener: Callable[[dict[str, Any]], None],
         cancelled: asyncio.Event | None = None,
     ) -> Reply:
@@ -306,50 +352,50 @@ class Nodes:
 
         Passes each `queued` event to `listener`. `cancelled` closes the `SendGate`.
         """
-        overtime = limit - request.wait
-        limit = await self._prepare(limit)
-        state = _RetryState(self, request, limit, cancelled)
-        state.allow_wait(limit - overtime, overtime)
-        with contextlib.closing(PlainWait()) as plain_wait:
+        with (
+            self._retrying(request, call, cancelled, request.wait) as state,
+            contextlib.closing(PlainWait()) as plain_wait,
+        ):
+            state.allow_wait(request.wait)
+            await self._prepare(state)
             while (left := state.left) > 0:
                 attempt = state.next()
-                listening = attempt.listen(listener, state.sends_until, plain_wait)
-                work = asyncio.ensure_future(listening)
-                work.add_done_callback(_retrieve)
+                work = state.start(attempt, attempt.listen(listener, state.sends_until, plain_wait))
                 try:
                     await asyncio.wait({work}, timeout=left)
                 finally:
                     work.cancel()
                 if work.done() and (reply := await state.evaluate(work)):
                     return reply
-        raise state.failure()
+            state.check_cluster()
+            raise state.failure()
 
-    async def open_stream(self, request: Request, limit: float) -> EventStream:
-        """Opens an event stream at the first node that responds within `limit` seconds."""
-        limit = await self._prepare(limit)
-        state = _RetryState(self, request, limit)
-        delay = min(HEDGE_DELAY, limit / 2)
-        while (left := state.left) > 0:
-            attempt = state.next()
-            work = asyncio.ensure_future(attempt.open_stream(min(left, attempt.backoff + delay)))
-            work.add_done_callback(_retrieve)
-            try:
-                await asyncio.wait({work})
-            except asyncio.CancelledError:
-                if not work.cancel() and not work.exception():
-                    work.result().close()
-                raise
-            if stream := await state.evaluate(work):
-                return stream
-            delay = _longer(delay)
-        raise state.failure()
+    async def open_stream(self, request: Request, call: Call) -> EventStream:
+        """Opens an event stream at the first node that responds within the timeout."""
+        with self._retrying(request, call) as state:
+            await self._prepare(state)
+            delay = min(HEDGE_DELAY, state.left / 2)
+            while (left := state.left) > 0:
+                attempt = state.next()
+                work = state.start(attempt, attempt.open_stream(min(left, attempt.backoff + delay)))
+                try:
+                    await asyncio.wait({work})
+                except asyncio.CancelledError:
+                    if not work.cancel() and not work.exception():
+                        work.result().close()
+                    raise
+                if stream := await state.evaluate(work):
+                    return stream
+                delay = _longer(delay)
+            state.check_cluster()
+            raise state.failure()
 
-    async def each(self, request: Request, limit: float, node_limit: float) -> list[Reply]:
+    async def each(self, request: Request, call: Call, node_limit: float) -> list[Reply]:
         """Sends a request to all nodes, and returns the replies that arrive within `node_limit`."""
-        limit = min(await self._prepare(limit), node_limit)
 
         async def send(endpoint: Endpoint) -> Reply:
-            state = _RetryState(self, request, limit)
+            limit = min(call.left, node_limit)
+            state = _RetryState(self, request, Call(call.timeout, limit=limit))
             while True:
                 try:
                     return await self.attempt(request, endpoint, 0).run(state.left)
@@ -357,14 +403,27 @@ class Nodes:
                     if not await state.outwait_rate_limit(rejected):
                         raise
 
-        found = await asyncio.gather(*map(send, self._endpoints), return_exceptions=True)
+        with self._retrying(request, call) as overall:
+            await self._prepare(overall)
+            found = await asyncio.gather(*map(send, self._endpoints), return_exceptions=True)
         for reply in found:
             if isinstance(reply, BaseException) and not isinstance(reply, AttemptError):
                 raise reply
         if replies := [reply for reply in found if isinstance(reply, Reply)]:
             return replies
+
+        if all(isinstance(failed, WrongClusterError) for failed in found):
+            # Only retries reach the other addresses of a name, or find a replaced cluster.
+            return [await self.send(request, call)]
         why = str(found[0])
-        raise Unreachable(why if isinstance(found[0], ExhaustedError) else _unreachable(why))
+        if isinstance(found[0], ExhaustedError):
+            raise Unreachable(why)
+        raise Unreachable(_unreachable(self.with_last_rejection(why)))
+
+    def with_last_rejection(self, why: str) -> str:
+        """Adds a response of another cluster to a reason, since a later failure would hide it."""
+        rejection = self.cluster.last_rejection
+        return why if rejection in why else f"{why}; {rejection}"
 
     def avoid(self, failed: Attempt) -> None:
         """Makes later calls start at another node, and later attempts use another address."""
@@ -387,20 +446,29 @@ class Nodes:
     ) -> Attempt:
         """Creates an attempt without starting it."""
         gate = gate or SendGate()
-        return Attempt(self.connections, request, endpoint, backoff, self.avoid, may_reuse, gate)
+        return Attempt(
+            self.connections, self.cluster, request, endpoint, backoff, self.avoid, may_reuse, gate
+        )
 
 
 class _RetryState:
-    """Tracks the attempts of one call, and whether any of them may have been applied."""
+    """Tracks the attempts of one request, and whether any of them may have been applied."""
 
     def __init__(
-        self, nodes: Nodes, request: Request, limit: float, cancelled: asyncio.Event | None = None
+        self,
+        nodes: Nodes,
+        request: Request,
+        call: Call,
+        cancelled: asyncio.Event | None = None,
+        wait: float = 0,
     ) -> None:
         self._nodes = nodes
         self.request = request
-        #: The deadline of the call.
-        self.ends = _clock.monotonic() + limit
-        self._last_attempt_seconds = min(LAST_ATTEMPT_SECONDS, limit / 2)
+        self._call = call
+        call.rejections.start(_clock.monotonic())
+        #: The deadline of the request.
+        self.ends = call.request_ends(wait)
+        self._last_attempt_seconds = min(LAST_ATTEMPT_SECONDS, self.left / 2)
         #: No attempt starts after this time. The deadline would interrupt it, and turn a definite
         #: failure into an unknown outcome.
         self.sends_until = math.inf
@@ -410,16 +478,18 @@ class _RetryState:
         self.on_attempt: Callable[[], object] = bool
         self.backoff_max = BACKOFF_MAX
         self._attempts: list[Attempt] = []
+        #: The attempts whose results have not been evaluated.
+        self._open: dict[asyncio.Task[Any], Attempt] = {}
         self._endpoints = nodes.in_order()
         self._why = _NO_RESPONSE
         self._is_exhausted = False
         self._certificate_error = ""
-        self._foreign = 0
+        #: The number of consecutive responses that were not from a node.
+        self._not_from_node = 0
         self._rate_backoff = RateBackoff()
-        self.gate = SendGate(cancelled, lambda: self._is_ambiguous)
-        #: For an acquire that may wait: the end of the wait, and the seconds that a request may
-        #: take beyond it.
-        self._wait: tuple[float, float] | None = None
+        self.gate = SendGate(cancelled, lambda: self.is_ambiguous)
+        #: The end of the wait, for an acquire that may wait.
+        self._wait_ends: float | None = None
 
     @property
     def left(self) -> float:
@@ -431,13 +501,14 @@ class _RetryState:
         self.ends += seconds
         self.sends_until += seconds
 
-    def allow_wait(self, wait: float, overtime: float) -> None:
+    def allow_wait(self, wait: float) -> None:
         """Makes the caller's wait, which ends in `wait` seconds, the time for rate rejections."""
-        self._wait = (_clock.monotonic() + wait, overtime)
+        self._wait_ends = _clock.monotonic() + wait
 
     def next(self) -> Attempt:
         """Creates the next attempt. Each new round through the nodes starts with a backoff."""
         self.on_attempt()
+        self._call.rejections.record_attempt()
         rounds, place = divmod(len(self._attempts), len(self._endpoints))
         backoff = 0.0
         # A dead pooled connection says nothing about the node, and needs no backoff.
@@ -447,7 +518,7 @@ class _RetryState:
             backoff *= _random.uniform(0.5, 1)
         if (
             self._attempts
-            and not self._is_ambiguous
+            and not self.is_ambiguous
             and _clock.monotonic() + backoff > self.sends_until
         ):
             backoff = BACKOFF_NEVER
@@ -456,34 +527,60 @@ class _RetryState:
         self._attempts.append(attempt)
         return attempt
 
-    async def evaluate(self, task: asyncio.Future[T]) -> T | None:
+    def start(self, attempt: Attempt, exchange: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Runs the exchange of an attempt as a task, to be passed to `evaluate` or `abandon`."""
+        task = asyncio.ensure_future(exchange)
+        task.add_done_callback(_retrieve)
+        self._open[task] = attempt
+        return task
+
+    def abandon(self, task: asyncio.Task[Any]) -> None:
+        """Cancels an attempt that has had no timely response."""
+        task.cancel()
+        del self._open[task]
+        self._call.rejections.reset()
+
+    def close(self) -> None:
+        """Accounts for the attempts that are still open, before the call sends another request."""
+        if self._may_reach_own_cluster:
+            self._call.rejections.reset()
+        self._open.clear()
+
+    async def evaluate(self, task: asyncio.Task[T]) -> T | None:
         """Returns the reply of a finished attempt, or `None` to retry. Raises a final error."""
+        attempt = self._open.pop(task)
+        if attempt.has_response:
+            self._call.rejections.reset()
         try:
             return task.result()
         except AttemptError as failed:
+            self._track_rejections(attempt, failed)
             # An attempt that the deadline has interrupted must not hide the actual cause.
             if self.left > 0 or self._why == _NO_RESPONSE:
                 self._why, self._is_exhausted = str(failed), isinstance(failed, ExhaustedError)
-            self._foreign = self._foreign + 1 if failed.foreign else 0
+            self._not_from_node = self._not_from_node + 1 if failed.not_a_node else 0
             if isinstance(failed, CertificateRejectedError):
                 self._certificate_error = str(failed)
         except SettingsError as error:
-            raise self.failure(str(error)) if self._is_ambiguous else error from None
+            raise self.failure(str(error)) if self.is_ambiguous else error from None
         except Refused as rejected:
             if await self.outwait_rate_limit(rejected):
                 return None
-            may_be_queued = self._is_ambiguous or self.request.replaces_wait
+            may_be_queued = self.is_ambiguous or self.request.replaces_wait
             if may_be_queued and self.request.wait and is_at_quota(rejected):
                 # The request may be queued, and the node may still count an earlier copy whose
                 # connection has just closed.
                 self._why = str(rejected)
                 return None
-            if self._is_ambiguous and is_inconclusive(rejected):
+            if self.is_ambiguous and is_inconclusive(rejected):
                 raise self.failure(str(rejected)) from rejected
             raise
-        if self._is_ambiguous and not self.request.idempotent:
+        if self.is_ambiguous and not self.request.idempotent:
             raise self.failure()
-        if self._foreign >= len(self._endpoints) and not self._is_ambiguous:
+        is_misconfigured = (
+            self._not_from_node >= len(self._endpoints) and not self._nodes.cluster.has_responded
+        )
+        if is_misconfigured and not self.is_ambiguous:
             raise Unreachable(f"{self._why}; check the endpoints")
         # A new CA reaches the nodes one at a time. If any node received the request, it accepts the
         # certificate, and a retry can succeed.
@@ -496,6 +593,29 @@ class _RetryState:
             raise certificate_error(self._certificate_error)
         return None
 
+    def _track_rejections(self, attempt: Attempt, failed: AttemptError) -> None:
+        """Continues or ends the streak of rejections by another cluster."""
+        rejections = self._call.rejections
+        if isinstance(failed, WrongClusterError):
+            rejections.record_rejection(attempt.endpoint, attempt.address, failed.cluster_id)
+            self.check_cluster()
+        elif self.left > LATE_SECONDS or attempt.may_reach_own_cluster:
+            # The deadline interrupts the last attempt, which is no result unless it was silent.
+            rejections.reset()
+
+    def check_cluster(self) -> None:
+        """Raises `ClusterChangedError` if the endpoints belong to another cluster by now."""
+        nodes, rejections = self._nodes, self._call.rejections
+        if self._may_reach_own_cluster:
+            return
+        if rejections.is_conclusive(nodes.source, self._call.timeout):
+            other, own = describe_cluster(rejections.cluster_id), describe_cluster(nodes.cluster.id)
+            raise ClusterChangedError(f"the endpoints now belong to {other}, not to {own}")
+
+    @property
+    def _may_reach_own_cluster(self) -> bool:
+        return any(attempt.may_reach_own_cluster for attempt in self._open.values())
+
     async def outwait_rate_limit(self, rejected: Refused) -> bool:
         """Sleeps after a rate rejection, and returns whether to send the request again."""
         if not is_rate_limited(rejected):
@@ -504,20 +624,21 @@ class _RetryState:
         # the next attempt goes to the same node.
         self._attempts = [it for it in self._attempts if it.is_ambiguous or not it.is_rate_limited]
 
-        until = self._wait[0] if self._wait else self.ends - self._last_attempt_seconds
+        until = self._wait_ends or self.ends - self._last_attempt_seconds
         delay = self._rate_backoff.next_delay(rejected, until)
         if delay is None:
             return False
         await self.gate.sleep(delay)
 
-        if self._wait:
-            self._continue_wait(*self._wait)
+        if self._wait_ends:
+            self._continue_wait(self._wait_ends)
         return self.left > 0
 
-    def _continue_wait(self, wait_ends: float, overtime: float) -> None:
+    def _continue_wait(self, wait_ends: float) -> None:
         """Lets the retry of an acquire use the rest of the caller's wait, and no more."""
-        if wait_ends + overtime > self.ends:
-            self.postpone(wait_ends + overtime - self.ends)
+        ends = min(wait_ends + self._call.timeout, self._call.ends)
+        if ends > self.ends:
+            self.postpone(ends - self.ends)
         if self.request.wait:
             self.request = self.request.with_wait(
                 max(wait_ends - _clock.monotonic(), SHORTEST_WAIT)
@@ -529,15 +650,16 @@ class _RetryState:
         return sum(one.is_sent for one in self._attempts)
 
     @property
-    def _is_ambiguous(self) -> bool:
+    def is_ambiguous(self) -> bool:
+        """Whether the request may have been applied."""
         return self.request.is_write and any(one.is_ambiguous for one in self._attempts)
 
     def failure(self, why: str = "") -> OarlockError:
         """Returns the error for a call that got no definite response."""
-        why = why or self._why
+        why = self._nodes.with_last_rejection(why or self._why)
         if (hint := self._nodes.connections.quorum_hint.text) and not self._is_exhausted:
             why = f"{hint}; {why}"
-        if self._is_ambiguous:
+        if self.is_ambiguous:
             return UnknownOutcome(
                 f"no response arrived, and the request may have been applied ({why}); inspect the "
                 "lock before you retry"

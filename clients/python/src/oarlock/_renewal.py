@@ -1,7 +1,7 @@
 """Renews the leases of one grant, and decides when they are considered lost.
 
-    held ---- release --------------------------> released
-      `----- not renewed in time, or revoked ---> lost
+    held ---- release ------------------------------------------------> released
+      `----- not renewed in time, revoked, or the cluster changed ----> lost
 
 Both end states are final. Every read of the state compares the deadline with the clock. A program
 that resumes from a long pause therefore sees the loss immediately, even before the background
@@ -21,6 +21,8 @@ from typing import Any
 
 from . import _clock
 from ._attempt import Reply
+from ._call import Call
+from ._cluster_change import SILENT_SECONDS
 from ._connections import DeadlineError, within
 from ._durations import milliseconds
 from ._errors import Refused, UnknownOutcome, Unreachable
@@ -45,7 +47,7 @@ RENEW_INTERVAL_MIN = 0.005
 FRESH_FRACTIONS = (0.9, 0.5, 0.25)
 #: A renewal is hedged after this fraction of the TTL, within bounds in seconds. The fraction must
 #: stay below 1/12, which is all that remains after an outage of a quarter of the TTL.
-HEDGE_FRACTION, HEDGE_DELAY_MIN, HEDGE_DELAY_MAX = 1 / 20, 0.01, 1.0
+HEDGE_FRACTION, HEDGE_DELAY_MIN, HEDGE_DELAY_MAX = 1 / 20, 0.01, SILENT_SECONDS
 
 # The global generator belongs to the program, which may have seeded it. `SystemRandom` would
 # release the GIL for each lock.
@@ -106,7 +108,13 @@ class HeldLeases:
     """The leases of one grant. They are renewed together, and losing one loses all."""
 
     def __init__(
-        self, nodes: Nodes, leases: list[Lease], ttl: float, max_hold: float | None, is_named: bool
+        self,
+        nodes: Nodes,
+        leases: list[Lease],
+        ttl: float,
+        max_hold: float | None,
+        is_named: bool,
+        timeout: float,
     ) -> None:
         self.leases = leases
         #: Whether the leases expire because of `max_hold`, so that renewals cannot extend them.
@@ -118,6 +126,8 @@ class HeldLeases:
         #: Set when the leases are lost or released.
         self.ended = OneShotEvent()
         self.nodes = nodes
+        #: The client's timeout, after which a renewal may change the cluster.
+        self._timeout = timeout
         self._process = os.getpid()
         #: The maximum lifetime of a lease without a renewal, in seconds.
         self._ttl = ttl if max_hold is None else min(ttl, max_hold)
@@ -146,7 +156,7 @@ class HeldLeases:
     @property
     def state(self) -> str:
         """The current state in this process: `held`, `lost` or `released`."""
-        if self._state == "held" and self.is_inherited:
+        if self._state == "held" and (self.is_inherited or self.nodes.scope.end_reason):
             return "lost"
         if self._state == "held" and (self._expired or self._left() <= 0):
             # The loss is final, even if a renewal response is being processed concurrently.
@@ -157,12 +167,18 @@ class HeldLeases:
     @property
     def reason(self) -> str:
         """The reason to report if the leases are lost."""
-        connections = self.nodes.connections
-        cause = connections.exhaustion or connections.quorum_hint.text
+        if self._state != "held":
+            return self._reason
+
         # The program may see the loss before the background thread has recorded its reason.
-        if cause and self._reason == _NOT_RENEWED and self._state == "held":
-            return f"{self._reason}: {cause}"
-        return self._reason
+        nodes = self.nodes
+        if nodes.scope.end_reason:
+            return nodes.scope.end_reason
+        if not self._reason.startswith(_NOT_RENEWED):
+            return self._reason
+        cause = nodes.connections.exhaustion or nodes.connections.quorum_hint.text
+        has_cause = cause and self._reason == _NOT_RENEWED
+        return nodes.with_last_rejection(f"{self._reason}: {cause}" if has_cause else self._reason)
 
     def remaining(self) -> float:
         """Returns the seconds until the leases are considered lost, unless they are renewed."""
@@ -264,6 +280,8 @@ class HeldLeases:
                 self.record_end(error)
                 self._end("lost", self.reason)
                 return
+            if self.ended.is_set:
+                return
             # Any other error, even an unexpected one, may be transient: schedule another renewal.
             warn("renewal of lock %s failed: %s", self.names, str(error) or repr(error))
         self.schedule_renewal()
@@ -280,9 +298,8 @@ class HeldLeases:
         ends = _clock.now() + limit
         while True:
             try:
-                reply = await self.nodes.renew(
-                    _renewal(lease), ends - _clock.now(), self.hedge_delay
-                )
+                call = Call(self._timeout, limit=ends - _clock.now())
+                reply = await self.nodes.renew(_renewal(lease), call, self.hedge_delay)
                 break
             except (Refused, UnknownOutcome, Unreachable) as error:
                 # Other rejections may clear before the deadline, for example a rate limit or an
@@ -291,7 +308,7 @@ class HeldLeases:
                     if error.type in _GONE:
                         raise
                     self._reason = f"{_NOT_RENEWED}: {error}"
-                if _clock.now() >= ends:
+                if _clock.now() >= ends or self.nodes.scope.end_reason:
                     raise
                 if self.is_delivered:
                     warn("renewal of lock `%s` failed, retrying: %s", lease.name, error)

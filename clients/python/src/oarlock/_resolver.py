@@ -3,7 +3,7 @@
 A lookup takes 5 s if the first name server is down, and fails if all are. The addresses of the
 nodes have rarely changed then. A lookup therefore outlives the attempt that started it, and the
 last addresses of each name are kept. Each new connection still starts a lookup, to find a node that
-has moved.
+has moved. The answer "no such name" is no failure of DNS, and leaves no address.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from ._settings import Endpoint, is_loopback
 
 #: Seconds for which a new connection waits for a lookup.
 LOOKUP_WAIT = 0.1
+
+#: The errors with which DNS reports that a name has no address. Some systems lack the second.
+_NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 #: The result of `socket.getaddrinfo`.
 AddressList = list[tuple[Any, ...]]
@@ -38,6 +41,8 @@ class Resolver:
         self._lookups: dict[str, tuple[asyncio.Future[None], float]] = {}
         #: The error of the last lookup that failed, by name.
         self._errors: dict[str, Exception] = {}
+        #: The end time and the result of each name's latest finished lookup, if that succeeded.
+        self._confirmed: dict[str, tuple[float, AddressList]] = {}
 
     async def resolve(self, endpoint: Endpoint) -> AddressList:
         """Returns the addresses for a new connection, or raises `OSError` if there are none yet."""
@@ -50,9 +55,20 @@ class Resolver:
         waited = _clock.monotonic() - began if host in _addresses else 0
         if waited < LOOKUP_WAIT:
             await asyncio.wait({lookup}, timeout=LOOKUP_WAIT - waited)
-        if host not in _addresses:
+        found = _addresses.get(host)
+        if found is None:
             raise OSError(getattr(self._errors.get(host), "errno", None), self.problem([endpoint]))
-        return [(*kind, (target[0], port, *target[2:])) for *kind, target in _addresses[host]]
+        return [(*kind, (target[0], port, *target[2:])) for *kind, target in found]
+
+    @staticmethod
+    def needs_lookup(endpoint: Endpoint) -> bool:
+        """Returns whether the host of an endpoint is a name."""
+        return not _is_address(endpoint.host)
+
+    def confirmed_since(self, endpoint: Endpoint, since: float) -> AddressList:
+        """Returns the addresses of the latest finished lookup, if it succeeded after `since`."""
+        finished_at, found = self._confirmed.get(endpoint.host, (since, []))
+        return found if finished_at >= since else []
 
     async def wait_for_any(self, endpoints: Iterable[Endpoint], limit: float) -> bool:
         """Looks up all endpoints that have no address, and waits until one of them has.
@@ -95,13 +111,19 @@ class Resolver:
     def _store_addresses(self, endpoint: Endpoint) -> None:
         """Runs on a worker thread, so that the result does not wait for the event loop."""
         getaddrinfo = original("socket", "getaddrinfo")
+        host = endpoint.host
         try:
-            found = getaddrinfo(endpoint.host, endpoint.port, 0, socket.SOCK_STREAM)
+            found = getaddrinfo(host, endpoint.port, 0, socket.SOCK_STREAM)
             if not found:
-                raise OSError("the name has no address")
-            _addresses[endpoint.host] = found
+                raise socket.gaierror(socket.EAI_NONAME, "the name has no address")
         except (OSError, ValueError) as error:
-            self._errors[endpoint.host] = error
+            self._errors[host] = error
+            self._confirmed.pop(host, None)
+            if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
+                _addresses.pop(host, None)
+        else:
+            _addresses[host] = found
+            self._confirmed[host] = (_clock.monotonic(), found)
 
 
 def _is_address(host: str) -> bool:

@@ -23,6 +23,7 @@ from ._errors import SettingsError
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420"
 _ACCESS_TOKEN = re.compile("oarkey1-[0-9A-Za-z-]*")
+_CLUSTER_ID = re.compile("[0-9A-Fa-f]{32}")
 _GITHUB_URL = "ACTIONS_ID_TOKEN_REQUEST_URL"
 _GITHUB_TOKEN = "ACTIONS_ID_TOKEN_REQUEST_TOKEN"
 _TRUE = ("true", "1", "yes", "on", "t", "y")
@@ -104,6 +105,8 @@ class Source:
     proxy: Proxy | None
     #: The values of `SSL_CERT_FILE` and `SSL_CERT_DIR` if the system's trust store is used.
     trust_store: tuple[str, str] | None
+    #: The ID of the cluster, if the user has named it in advance.
+    cluster_id: str | None
 
     def read(self, last: Settings | None = None) -> Settings:
         """Loads the settings, or raises `SettingsError`. Returns `last` if no file has changed."""
@@ -188,6 +191,11 @@ def is_loopback(host: str) -> bool | None:
     return bool((mapped or address).is_loopback)
 
 
+def parse_cluster_id(text: str) -> str | None:
+    """Returns the text in lowercase if it is a cluster ID."""
+    return text.lower() if _CLUSTER_ID.fullmatch(text) else None
+
+
 def clean(text: str) -> str:
     """Strips byte order marks, whitespace and one pair of quotes from around a value."""
     text = _trim(text)
@@ -212,6 +220,7 @@ def read_settings(
     variables: Mapping[str, str],
     proxy: str | None = None,
     audience: str | None = None,
+    cluster: str | None = None,
 ) -> Settings:
     """Loads the settings from arguments and environment variables, or raises `SettingsError`."""
 
@@ -224,6 +233,10 @@ def read_settings(
             return text
         raise SettingsError(f"{name} is empty; omit it to use {variable}")
 
+    cluster_name = "OARLOCK_CLUSTER" if cluster is None else "cluster"
+    # The variable describes the endpoints of the environment, and not those of an argument.
+    if cluster is not None or endpoints is None:
+        cluster = chosen(cluster, "cluster", "OARLOCK_CLUSTER")
     if endpoints is None:
         endpoints = clean(variables.get("OARLOCK_ENDPOINTS", "")) or DEFAULT_ENDPOINTS
     texts = _endpoint_texts(endpoints)
@@ -267,8 +280,18 @@ def read_settings(
         insecure_variable=clean(variables.get("OARLOCK_INSECURE", "")).lower(),
         proxy=None if proxy is None else _proxy(proxy),
         trust_store=trust_store if over_tls and ca is None else None,
+        cluster_id=None if cluster is None else _cluster_id(cluster, cluster_name),
     )
     return source.read()
+
+
+def _cluster_id(text: str, setting: str) -> str:
+    if cluster_id := parse_cluster_id(text):
+        return cluster_id
+    # The value is not quoted, because it may be an access token in the wrong place.
+    raise SettingsError(
+        f"{setting} must be a cluster ID of 32 hexadecimal digits; `oarlock status` prints it"
+    )
 
 
 def _id_token_request(audience: str, variables: Mapping[str, str]) -> IdTokenRequest:

@@ -20,9 +20,20 @@ from collections.abc import Awaitable, Hashable
 from typing import Callable, TypeVar
 
 from . import _clock
-from ._errors import OarlockError, Refused, UnknownOutcome, Unreachable, is_worth_waiting, rejection
+from ._call import Call
+from ._errors import (
+    OarlockError,
+    Refused,
+    UnknownOutcome,
+    Unreachable,
+    cluster_changed,
+    is_worth_waiting,
+    rejection,
+)
 
 T = TypeVar("T")
+#: Identifies a cluster, and the lock or set of locks that a request is for.
+Key = tuple[Hashable, tuple[str, ...]]
 
 #: Bounds of the budget, which is otherwise a quarter of the limit on open files.
 WAITS_MIN, WAITS_MAX = 8, 4096
@@ -67,37 +78,34 @@ class _Waiter:
 
 
 class WaitBudget:
-    """The wait connections of this process. Used only on the background event loop.
-
-    A key identifies a cluster and the lock, or set of locks, that a request is for.
-    """
+    """The wait connections of this process. Used only on the background event loop."""
 
     def __init__(self) -> None:
         self._used = 0
         #: The number of connections of each key.
-        self._queued: Counter[Hashable] = Counter()
+        self._queued: Counter[Key] = Counter()
         #: The waiters without a connection, as one ordered set per key.
-        self._local: OrderedDict[Hashable, OrderedDict[_Waiter, None]] = OrderedDict()
+        self._local: OrderedDict[Key, OrderedDict[_Waiter, None]] = OrderedDict()
         #: The keys with local waiters and no connection, in the order in which they get one.
-        self._unqueued: OrderedDict[Hashable, None] = OrderedDict()
+        self._unqueued: OrderedDict[Key, None] = OrderedDict()
         #: The same keys, in the order in which they are retried.
-        self._retry_order: OrderedDict[Hashable, None] = OrderedDict()
+        self._retry_order: OrderedDict[Key, None] = OrderedDict()
         self._retrying = 0
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(
         self,
-        key: Hashable,
-        ends: float,
+        key: Key,
+        call: Call,
         try_now: Callable[[], Awaitable[T]],
         wait_in_queue: Callable[[], Awaitable[T]],
         error: OarlockError | None,
     ) -> T:
         """Runs `wait_in_queue` when a connection is free, unless `try_now` succeeds before.
 
-        `ends` is the deadline on the monotonic clock. `error` is the rejection of the caller's own
-        attempt without waiting, if it has made one.
+        `error` is the rejection of the caller's own attempt without waiting, if it has made one.
         """
+        ends = call.wait_ends
         waiter = _Waiter()
         self._local.setdefault(key, OrderedDict())[waiter] = None
         self._update(key)
@@ -130,6 +138,9 @@ class WaitBudget:
                     # Like a wait in the cluster's queue, this one outlasts an outage. An unknown
                     # outcome stays unknown until a node responds.
                     error = error if isinstance(error, UnknownOutcome) else failed
+                    if call.end_reason:
+                        is_ambiguous = isinstance(error, UnknownOutcome)
+                        raise cluster_changed(call.end_reason, is_ambiguous=is_ambiguous) from None
                 else:
                     # A shared lock or a semaphore may have capacity for the next waiter too.
                     asyncio.get_running_loop().call_soon(self.retry, key)
@@ -142,12 +153,19 @@ class WaitBudget:
                 deadline.cancel()
             self._leave(key, waiter)
 
-    def retry(self, key: Hashable) -> None:
+    def retry(self, key: Key) -> None:
         """Makes the first waiter of an unqueued lock retry now, because the lock may be free."""
         if key in self._unqueued:
             next(iter(self._local[key])).woken.set()
 
-    def _leave(self, key: Hashable, waiter: _Waiter) -> None:
+    def retry_all(self, cluster: Hashable) -> None:
+        """Makes all local waiters of a cluster retry now, so that they see the cluster's end."""
+        for (waited_at, _), waiters in self._local.items():
+            if waited_at is cluster:
+                for waiter in waiters:
+                    waiter.woken.set()
+
+    def _leave(self, key: Key, waiter: _Waiter) -> None:
         if waiter.has_connection:
             self._used -= 1
             self._queued[key] -= 1
@@ -157,7 +175,7 @@ class WaitBudget:
             del self._local[key][waiter]
         self._update(key)
 
-    def _update(self, changed: Hashable) -> None:
+    def _update(self, changed: Key) -> None:
         """Hands out the free connections after the waiters of a key have changed."""
         self._classify(changed)
         while self._local and self._used < waits_max():
@@ -172,7 +190,7 @@ class WaitBudget:
         if self._unqueued and self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL, self._retry_some)
 
-    def _classify(self, key: Hashable) -> None:
+    def _classify(self, key: Key) -> None:
         if not self._local.get(key):
             self._local.pop(key, None)
         for keys in (self._unqueued, self._retry_order):

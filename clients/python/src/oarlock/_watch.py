@@ -3,20 +3,25 @@
 A source reads ahead of its consumer, so that `next(0)` finds what has arrived. Its memory is
 bounded: a watch stops reading when its buffer is full, and the node then reports a gap if the
 consumer falls too far behind. An observer stores only the first leader and the latest one.
+
+A source stays with the cluster in which it started. After a change, all its reads fail.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections import deque
 from typing import Any, Callable, Generic, Optional, TypeVar
 from urllib.parse import quote, urlencode
 
 from . import _limits, _requests
 from ._attempt import EventStream
+from ._call import Call
+from ._cluster_change import ClusterChangedError
 from ._connections import AttemptError
-from ._errors import Refused
+from ._errors import Refused, cluster_changed
 from ._http import Frame
 from ._nodes import Nodes
 from ._requests import Request
@@ -42,7 +47,7 @@ class Source(Generic[T]):
     def __init__(self, nodes: Callable[[], Nodes], timeout: float) -> None:
         self.is_closed = False
         self._nodes = nodes
-        self._timeout = timeout
+        self._call = Call(timeout, wait=math.inf)
         self._step: asyncio.Future[None] | None = None
         #: The error of the last step, until the consumer takes it or a later step succeeds.
         self._error: deque[Exception] = deque(maxlen=1)
@@ -171,8 +176,14 @@ class EventSource(Source[Event]):
             await self._open()
             return
         try:
-            for frame in await stream.read():
+            with self._nodes().scope.enter():
+                frames = await stream.read()
+            for frame in frames:
                 self._accept(frame)
+        except ClusterChangedError as changed:
+            self._stream = None
+            stream.close()
+            raise cluster_changed(str(changed), is_ambiguous=False) from None
         except (AttemptError, ValueError):
             self._stream = None
             stream.fail()
@@ -186,7 +197,7 @@ class EventSource(Source[Event]):
             query["from_revision"] = self._next_revision
         request = Request("GET", "/v1/watch?" + urlencode(query, quote_via=quote), "revision")
         try:
-            self._stream = await self._nodes().open_stream(request, self._timeout)
+            self._stream = await self._nodes().open_stream(request, self._call)
         except Refused as rejected:
             if rejected.type != "revision-gone" or self._next_revision is None:
                 raise
@@ -277,7 +288,7 @@ class LeaderSource(Source[Optional[Leader]]):
 
     async def _read_leader(self) -> None:
         request = _requests.inspect(self._name, stale=False)
-        self._latest = Leader.of((await self._nodes().send(request, self._timeout)).data)
+        self._latest = Leader.of((await self._nodes().send(request, self._call)).data)
         if not self._has_read:
             self._first = self._latest
         self._has_read, self._is_stale = True, False

@@ -1,0 +1,45 @@
+"""The state that all requests of one call share.
+
+An acquire can consist of many requests: a first one without a wait, a waiting one, their older
+forms, and more after a late grant. One deadline covers all of them.
+"""
+
+from __future__ import annotations
+
+from . import _clock
+from ._cluster_change import RejectionStreak
+
+
+class Call:
+    """One call of the program, or one renewal, release or watch. Times are on the monotonic clock.
+
+    `timeout` is the client's option, and `wait` is the time that the call may spend in a queue.
+    `limit` replaces `timeout` as the time for a request, as for a renewal. A change of the cluster
+    still needs the whole `timeout`.
+    """
+
+    def __init__(self, timeout: float, wait: float = 0, limit: float | None = None) -> None:
+        now = _clock.monotonic()
+        self.timeout = timeout
+        self._limit = timeout if limit is None else limit
+        self.wait_ends = now + wait
+        #: The deadline of the whole call.
+        self.ends = self.wait_ends + self._limit
+        self.rejections = RejectionStreak(now)
+        #: Set once the endpoints belong to another cluster. The call must then fail, even if it
+        #: would outlast an outage.
+        self.end_reason = ""
+
+    @property
+    def left(self) -> float:
+        """The seconds until the deadline."""
+        return self.ends - _clock.monotonic()
+
+    @property
+    def wait_left(self) -> float:
+        """The seconds for which the call may still wait in a queue."""
+        return max(self.wait_ends - _clock.monotonic(), 0)
+
+    def request_ends(self, wait: float = 0) -> float:
+        """Returns the deadline of a request that starts now, and waits for `wait` seconds."""
+        return min(_clock.monotonic() + wait + self._limit, self.ends)
