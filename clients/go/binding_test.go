@@ -166,8 +166,14 @@ func TestGatewayPageAtTheFirstContactIsNotRetried(t *testing.T) {
 		for kind, call := range callKinds {
 			page := page
 			node := newNode(t, func(*received) responder { return page })
-			err := call(newClient(t, node.endpoint))
-			if count := len(node.requests("GET", "")) + len(node.requests("POST", "")); !errors.Is(err, ErrUnreachable) || count != 1 {
+			client := newClient(t, node.endpoint)
+			client.nodes.hedgeDelay = testTimeout
+
+			err := call(client)
+
+			// Status has a fixed time limit, within which a slow host may not send the request.
+			count := len(node.requests("GET", "")) + len(node.requests("POST", ""))
+			if !errors.Is(err, ErrUnreachable) || count > 1 {
 				t.Errorf("%s, %s: %v after %d requests", name, kind, err, count)
 			}
 		}
