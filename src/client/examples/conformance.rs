@@ -64,7 +64,7 @@ fn commands() -> mpsc::Receiver<String> {
 /// Executes commands until `quit` or end of input, then releases all locks.
 async fn execute(mut commands: mpsc::Receiver<String>) -> Result<(), UsageError> {
     // Invalid settings are reported for each command, instead of ending the driver.
-    let client = Options::from_env().map(Client::new);
+    let client = client_from_env();
     let mut tasks = JoinSet::new();
     // By label. Dropping a sender makes the lock's task release it.
     let mut release_senders: HashMap<String, oneshot::Sender<()>> = HashMap::new();
@@ -75,20 +75,14 @@ async fn execute(mut commands: mpsc::Receiver<String>) -> Result<(), UsageError>
             ["quit"] => break,
             ["release", label] => drop(release_senders.remove(*label)),
             ["lock", label, names, options @ ..] => {
-                let Ok(client) = &client else {
-                    print_refused(label, "settings");
-                    continue;
-                };
+                let Some(client) = client_or_refuse(&client, label) else { continue };
                 let (release_sender, release_receiver) = oneshot::channel();
                 release_senders.insert((*label).to_owned(), release_sender);
-                let lock = parse_lock(client, label, names, options)?;
+                let lock = parse_lock(&client, label, names, options)?;
                 tasks.spawn(hold((*label).to_owned(), lock, release_receiver));
             }
             ["inspect", label, name] => {
-                let Ok(client) = client.clone() else {
-                    print_refused(label, "settings");
-                    continue;
-                };
+                let Some(client) = client_or_refuse(&client, label) else { continue };
                 tasks.spawn(inspect(client, (*label).to_owned(), (*name).to_owned()));
             }
             _ => return Err(UsageError(line)),
@@ -102,6 +96,28 @@ async fn execute(mut commands: mpsc::Receiver<String>) -> Result<(), UsageError>
         let _ = timeout(CLEANUP_TIMEOUT, client.given_back()).await;
     }
     Ok(())
+}
+
+/// Creates the client from the standard variables and `OARLOCK_DRIVER_TIMEOUT`, or returns the
+/// message of the settings error.
+fn client_from_env() -> Result<Client, String> {
+    let mut options = Options::from_env().map_err(|error| error.to_string())?;
+    if let Ok(seconds) = env::var("OARLOCK_DRIVER_TIMEOUT") {
+        options.deadline = parse_seconds("OARLOCK_DRIVER_TIMEOUT", &seconds)
+            .map_err(|UsageError(name)| format!("{name} is not a number of seconds"))?;
+    }
+    Ok(Client::new(options))
+}
+
+/// Returns the client, or reports its settings error as the result of a command.
+fn client_or_refuse(client: &Result<Client, String>, label: &str) -> Option<Client> {
+    match client {
+        Ok(client) => Some(client.clone()),
+        Err(message) => {
+            println!("{label} refused settings {} {}", now(), message.replace('\n', " "));
+            None
+        }
+    }
 }
 
 /// Serves the in-memory fake on a free loopback port until standard input closes.
@@ -176,7 +192,7 @@ async fn hold(label: String, lock: LockBuilder, mut release_receiver: oneshot::R
     // A `release` command during the wait cancels the acquire.
     let result = tokio::select! {
         result = lock.acquire() => result,
-        _ = &mut release_receiver => return print_refused(&label, "ended"),
+        _ = &mut release_receiver => return println!("{label} refused ended {}", now()),
     };
     let guard = match result {
         Ok(guard) => guard,
@@ -222,10 +238,6 @@ async fn inspect(client: Client, label: String, name: String) {
         }
         Err(error) => print_error(&label, &error),
     }
-}
-
-fn print_refused(label: &str, kind: &str) {
-    println!("{label} refused {kind} {}", now());
 }
 
 fn print_error(label: &str, error: &ClientError) {
