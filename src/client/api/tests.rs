@@ -566,7 +566,7 @@ fn unresolvable(label: &str) -> String {
 }
 
 #[tokio::test]
-async fn request_outlasts_slow_lookup_and_later_failures() {
+async fn request_outlasts_slow_lookup_and_later_outage_of_dns() {
     // All attempts that wait for the lookup are sent when it finishes.
     let (address, _) = node(vec![long_grant(); 100]).await;
     let address: std::net::SocketAddr = address.parse().expect("the address parses");
@@ -585,7 +585,8 @@ async fn request_outlasts_slow_lookup_and_later_failures() {
     let (renewed, ()) = tokio::join!(client.renew("0"), lookup);
     renewed.expect("the lookup has finished");
 
-    // The node has closed the connection, and the next lookup fails.
+    // The node has closed the connection, and the next lookup does not finish.
+    hang_lookup(&host);
     client.renew("0").await.expect("the address is kept");
 }
 

@@ -18,7 +18,7 @@ use crate::request::json::{decode, decode_at, is_body_of};
 use crate::transport::backoff::Backoff;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState,
+    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, read_response,
 };
 use crate::transport::hedge::{
     AttemptContext, AttemptLog, HEDGE_DELAY, HedgeConfig, deadline_after, hedge,
@@ -355,7 +355,6 @@ impl Client {
         // The probe opens the connection for the caller's request, and so uses that request's lane.
         let mut request = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
         request.lane = lane;
-        request.is_success_body = |body| body == b"alive\n";
 
         let mut hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
@@ -372,8 +371,13 @@ impl Client {
         let sending = self.send_and_read_head(request, ConnectionPurpose::Responses, &context);
         let (connection, response) = self.within_budget(request, &context, sending).await?;
 
-        // Any final response shows that the node is alive.
-        classify(connection.read(response, request.is_success_body).await?)?;
+        // Any final response shows that the node is alive. A gateway may have its own `/livez`, so a
+        // success may have any body.
+        if response.status().is_success() {
+            read_response(response).await?;
+        } else {
+            classify(connection.read(response, request.is_success_body).await?)?;
+        }
         Ok(connection)
     }
 

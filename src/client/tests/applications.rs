@@ -321,7 +321,9 @@ async fn single_lock_watch_reports_freezes_that_cover_the_lock() {
 
 #[tokio::test]
 async fn watch_that_breaks_before_first_revision_reports_gap() {
-    let (node, _) = recorder(EMPTY_OK).await;
+    let empty_stream =
+        "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-length: 0\r\n\r\n";
+    let (node, _) = recorder(empty_stream).await;
     let client = client(&node, Identity::default());
     assert_eq!(
         client.watch("", None).next_change().await.expect("the watch reports a gap"),
