@@ -27,6 +27,9 @@ def normalize_http(request: Request, response: Response) -> Fields:
         return normalized | {"problem": body | {"cycle": [step["owner"] for step in body["cycle"][:1]]}}
     if response.problem:
         return normalized | {"problem": body}
+    if request.path == "/v1/metrics":
+        # Comments are texts for people, and each cluster has its own times.
+        return normalized | {"body": re.sub(r"(?m)^# HELP .*|(?<=} )[\d.]{10,}$", "", body)}
     if isinstance(body, str):
         return normalized | {"body" if response.is_success else "text": body}
     return normalized | {"body": _normalize_body(request, body)}

@@ -119,7 +119,7 @@ def invalid_other_requests(round: Round) -> None:
 
     for query in ({}, {"all": True, "token": 1}, {"all": True, "lock_delay_ms": 367 * DAY_MS}, {"waiter": "short"}):
         round.call("DELETE", f"/v1/locks/{lock}", None, None, **query)
-    for path in ("/v1/locks", "/v1/overview", f"/v1/history/{lock}"):
+    for path in ("/v1/locks", "/v1/overview", "/v1/metrics", f"/v1/history/{lock}"):
         round.call("GET", path, limit=0, prefix=lock)
     for path in (f"/v1/locks/{lock}", "/v1/freezes"):
         round.call("GET", path, consistency="other")

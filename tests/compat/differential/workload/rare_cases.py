@@ -317,6 +317,8 @@ def _read_with_every_parameter(round: Round, lock: str, lease_id: str) -> None:
     round.call("GET", f"/v1/locks/{lock}", None, None, **stale)
     round.call("GET", "/v1/history", None, None, token=token, **stale)
     round.call("GET", "/v1/overview", prefix=lock, find="anna", state="held", skip=1, limit=1)
+    round.call("GET", "/v1/overview", prefix=lock, sort="-name", runs=True)
+    round.call("GET", "/v1/metrics", prefix=lock)
 
     page = round.call("GET", f"/v1/history/{lock}", None, None, limit=1, **stale).body
     round.call("GET", f"/v1/history/{lock}", before=page["next"])
