@@ -31,8 +31,8 @@ use crate::store::initial_members;
 pub struct RestoreOptions {
     pub given: TokenBound,
     pub access: AccessChoice,
-    /// Whether the source cluster is meant to keep running. Otherwise its nodes exit when they
-    /// meet the restored cluster.
+    /// Whether the source cluster is meant to keep running. Otherwise the restored node exits
+    /// while that cluster runs, and old nodes that return later exit when they meet the new one.
     pub is_drill: bool,
 }
 
@@ -94,21 +94,14 @@ pub(crate) async fn install_restored_state(
 ) -> Result<Identity, NodeError> {
     // The seed is the state that a restore has prepared. Its source is the cluster of the backup.
     let action = "start from the restored state";
-    let Some(mut seed) = restore::load_seed(dir, &identity).map_err(context(action))? else {
+    let Some(seed) = restore::load_seed(dir, &identity).map_err(context(action))? else {
         return Ok(identity);
     };
 
-    // The seed lists the clusters that it replaces, whose nodes exit when they contact the new one.
-    // The list is dropped if the source is still running, so that a restore does not stop a working
-    // cluster.
-    let replaces_source = replaced_clusters(&seed.machine).contains(&seed.source.cluster_id);
-    if replaces_source && replaced_cluster::is_running(&seed.source, local, connector).await {
-        tracing::warn!(
-            "the source cluster of this restore is still running, so the restore is treated as a \
-             drill and will not stop that cluster. Both clusters grant the same locks; no client \
-             may use both"
-        );
-        forget_replaced_clusters(&mut seed.machine);
+    // Only a drill, which replaces no cluster, may run next to its source. After a failure, the
+    // seed and the identity stay, and the other members wait, so the next start continues here.
+    if replaced_clusters(&seed.machine).contains(&seed.source.cluster_id) {
+        replaced_cluster::check_stopped(&seed.source, local, &*connector).await?;
     }
 
     seed.install(dir, &identity, log).await.map_err(context(action))?;

@@ -18,8 +18,8 @@
 //! [`peer_check`] performs the handshake on restart. It also stops a running node that turns out to
 //! be removed, reverted, or part of a cluster that another one has superseded.
 //!
-//! After a restore, [`replaced_cluster`] checks whether the source cluster is still running, before
-//! the restored cluster tells the old nodes to exit.
+//! After a restore, [`replaced_cluster`] stops the restored node if its source cluster is still
+//! running.
 
 pub mod bootstrap;
 pub mod join;

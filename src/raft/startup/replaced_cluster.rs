@@ -1,52 +1,73 @@
 //! Checks whether the source cluster of a restore is still running.
 //!
-//! A restored cluster tells the nodes of its source cluster to exit when they return, because both
-//! clusters would grant the same locks. An operator who restores a backup for a drill opts out with
-//! `--drill`. If the flag is forgotten and the drill runs at the address of a production member,
-//! production would stop. So the restored node first looks for the source cluster, and a cluster
-//! that still has a quorum is left alone.
-
-use std::io;
-use std::sync::Arc;
+//! Both clusters would grant the same locks, and the restored one would tell the source's nodes to
+//! exit when they connect to it. If an operator forgets to stop the source, or forgets `--drill`,
+//! either harms production. A restored node therefore looks for the source before it installs its
+//! state, and exits if the source still has a quorum.
 
 use futures_util::future::join_all;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::restore::SourceCluster;
 
-use crate::transport::Peers;
-use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER};
+use crate::startup::peer_check::NodeRejectedError;
+use crate::startup::replaced_members::responder_id;
+use crate::transport::cluster_query::{QueryReply, query_cluster};
+use crate::transport::local_node::LocalNode;
 use crate::transport::stream::Connector;
-use crate::transport::wire::ProbeReply;
 
-/// Returns whether a quorum of the source cluster's voters responds at their old addresses.
+/// Fails if a quorum of the source cluster's voters responds at their old addresses.
 ///
-/// `local` is the restored node. Addresses of the new cluster's own members are not probed.
-pub async fn is_running(
+/// `local` is the restored node. Addresses of the new cluster's own members are not queried.
+pub async fn check_stopped(
     source: &SourceCluster,
     local: &LocalNode,
-    connector: Arc<dyn Connector>,
-) -> bool {
-    let mut voters: Vec<(NodeId, String)> = source.voters.clone();
+    connector: &dyn Connector,
+) -> Result<(), NodeRejectedError> {
+    let mut voters = source.voters.clone();
     voters.retain(|(_, old_address)| {
         !local.first_members.iter().any(|(_, new_address)| new_address == old_address)
     });
 
-    // Probe without an identity, because the voters reject a node of another cluster.
-    let prober = LocalNode::new(local.node_id, voters.clone(), None);
-    let peers = Peers::new(prober, connector);
-    let results = join_all(voters.iter().map(|(id, _)| peers.probe(*id))).await;
+    let queries =
+        voters.iter().map(|(id, address)| query_voter(connector, local.node_id, *id, address));
+    let mut running_at = Vec::new();
+    for ((_, address), reply) in voters.iter().zip(join_all(queries).await) {
+        let is_source = match reply {
+            Some(QueryReply::Cluster(id)) => id == Some(source.cluster_id),
+            // Only the voter's own host has its address and its certificate.
+            Some(QueryReply::CertificateOnly) => true,
+            None => false,
+        };
+        if is_source {
+            running_at.push(address.as_str());
+        }
+    }
 
-    let running_count = results.iter().filter(|result| is_from_voter(source, result)).count();
-    running_count > source.voters.len() / 2
+    if running_at.len() <= source.voters.len() / 2 {
+        return Ok(());
+    }
+    Err(NodeRejectedError(format!(
+        "the source cluster of this restore, {:032x}, is still running at {}, and both clusters \
+         would grant the same locks. Stop its nodes, and then start this node again; the restored \
+         state is kept. To test a backup instead, empty the data directories of the new nodes, and \
+         restore with --drill",
+        source.cluster_id,
+        running_at.join(", ")
+    )))
 }
 
-/// Returns whether the result of a probe shows a running node of the source cluster.
-fn is_from_voter(source: &SourceCluster, result: &io::Result<ProbeReply>) -> bool {
-    match result {
-        Ok(reply) => {
-            reply.identity.as_ref().is_some_and(|identity| identity.cluster_id == source.cluster_id)
-        }
-        // A node rejects a probe that carries its own id, or the id of a removed member.
-        Err(error) => error.to_string().contains(REJECTED_BY_PEER),
-    }
+/// Queries a voter, or the node that has replaced it at its address since the backup. Returns
+/// `None` if no node responds.
+async fn query_voter(
+    connector: &dyn Connector,
+    own_id: NodeId,
+    voter_id: NodeId,
+    address: &str,
+) -> Option<QueryReply> {
+    let error = match query_cluster(connector, own_id, voter_id, address).await {
+        Ok(reply) => return Some(reply),
+        Err(error) => error,
+    };
+    let replacement_id = responder_id(&error, voter_id)?;
+    query_cluster(connector, own_id, replacement_id, address).await.ok()
 }

@@ -50,7 +50,7 @@ pub(crate) fn find(peers: &Peers, listed_id: NodeId, error: &io::Error) -> Optio
 
 /// Extracts the responder's id from a peer's rejection, or from a TLS error about the name in its
 /// certificate.
-fn responder_id(error: &io::Error, expected_id: NodeId) -> Option<NodeId> {
+pub(super) fn responder_id(error: &io::Error, expected_id: NodeId) -> Option<NodeId> {
     let message = error.to_string();
     if let Some((_, id)) = message.rsplit_once(ACTUAL_NODE_ID) {
         return id.parse().ok();

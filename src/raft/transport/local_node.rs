@@ -29,9 +29,8 @@ pub(super) const NOT_YET: &str = "is not part of a cluster yet";
 /// protocol.
 pub(super) const STARTING: &str = "this node is starting";
 
-/// Precedes the reason in the error for a connection that the peer rejected. `replaced_cluster`
-/// matches it to tell a running node from an unreachable one.
-pub(crate) const REJECTED_BY_PEER: &str = "it refused this node";
+/// Precedes the reason in the error for a connection that the peer rejected.
+pub(super) const REJECTED_BY_PEER: &str = "it refused this node";
 
 /// Precedes this node's id at the end of the rejection of a hello that is addressed to another id.
 /// The dialer parses the id to find a member that rejoined. Part of the peer protocol.
@@ -363,7 +362,6 @@ mod tests {
     fn matched_rejection_texts_have_fixed_bytes() {
         assert_eq!(NOT_YET, "is not part of a cluster yet");
         assert_eq!(STARTING, "this node is starting");
-        assert_eq!(REJECTED_BY_PEER, "it refused this node");
         assert_eq!(ACTUAL_NODE_ID, "this is node ");
         assert_eq!(DIVERGED, "the two nodes have committed different entries");
     }

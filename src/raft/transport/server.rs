@@ -23,7 +23,7 @@ use crate::transport::session::{self, ConnectionEnd};
 use crate::transport::stream::{Acceptor, Stream};
 use crate::transport::tls::CERTIFICATE_ENDED;
 use crate::transport::wire::{
-    self, ACCEPTS_REVERSE, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose,
+    self, ACCEPTS_REVERSE, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose, QUERIES_CLUSTER,
 };
 
 /// Timeout for the hello of a new connection.
@@ -123,8 +123,8 @@ async fn serve(
     let FramedStream { reader, writer } = &mut stream;
 
     // The reader's own timeout restarts with each byte, so it does not bound the whole hello.
-    let hello = match timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await {
-        Ok(Ok((_, hello))) => hello,
+    let (flags, hello) = match timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await {
+        Ok(Ok(frame)) => frame,
         // Only a sender of invalid data is told why. The other errors are connection failures.
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             let reason = format!("invalid peer handshake ({error})");
@@ -133,6 +133,11 @@ async fn serve(
         Ok(Err(error)) => return Err(error.into()),
         Err(elapsed) => return Err(io::Error::from(elapsed).into()),
     };
+
+    // A restored node looks for its source cluster. It is no member, and sends no request.
+    if flags & QUERIES_CLUSTER != 0 {
+        return Ok(send_hello_reply(writer, &Ok(local.welcome())).await?);
+    }
 
     // Check which member the peer is, and then whether its process may act as that member. `peer`
     // is `None` if the peer did not identify its process.

@@ -37,6 +37,10 @@ pub const KIND_RESPONSE: u8 = 0x72;
 /// [`Purpose::Reverse`]. A release before 0.5.0 sends zero there, and ignores the id.
 pub(super) const ACCEPTS_REVERSE: u64 = 1;
 
+/// A flag in the request id of a hello: the dialer wants only the welcome, as `cluster_query`
+/// describes. Releases up to 0.5.0 send zero there, and ignore the id.
+pub(super) const QUERIES_CLUSTER: u64 = 1;
+
 /// Size of a snapshot chunk: half of the maximum frame size of a snapshot connection.
 pub(super) const CHUNK_BYTES: usize = 512 * 1024;
 

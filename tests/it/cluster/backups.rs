@@ -177,7 +177,7 @@ fn backup_retention_keeps_latest_backups_and_unrelated_files() {
 #[test]
 #[ignore = "slow: starts two clusters and waits out a quota"]
 fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
-    let old = Cluster::start();
+    let mut old = Cluster::start();
     let run = |cluster: &Cluster, token: &str, arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(arguments.split(' ')).args(["--endpoint", cluster.api(2)]);
@@ -200,6 +200,7 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
         .expect("the file has a modification time");
     file.set_modified(written - Duration::from_hours(2)).expect("the modification time is set");
 
+    (1..=3).for_each(|id| old.kill(id));
     let (new, _) = restored_with(3, &[path(&backup), "--first-restore", "--keep-access"]);
     eventually("node 2 knows the token", || {
         run(&new, &ci, "acquire ci/2 --ttl 1h").status.success().then_some(())
@@ -264,9 +265,16 @@ fn serve_backup(backup: Vec<u8>) -> String {
                 for line in
                     reader.lines().map_while(Result::ok).filter(|line| line.ends_with("HTTP/1.1"))
                 {
-                    let body =
-                        if line.starts_with("POST /v1/backup ") { &backup[..] } else { b"{}" };
-                    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+                    let (subtype, body) = if line.starts_with("POST /v1/backup ") {
+                        ("octet-stream", &backup[..])
+                    } else {
+                        ("json", &b"{}"[..])
+                    };
+                    let head = format!(
+                        "HTTP/1.1 200 OK\r\ncontent-type: application/{subtype}\r\n\
+                         content-length: {}\r\n\r\n",
+                        body.len()
+                    );
                     let _ = stream.write_all(&[head.as_bytes(), body].concat());
                 }
             });

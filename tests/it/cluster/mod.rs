@@ -13,4 +13,5 @@ mod quorum_loss;
 mod released_data;
 mod replaced_disk;
 mod rolling_restart;
+mod running_source;
 pub(crate) mod soak;

@@ -180,7 +180,6 @@ fn restore_on_node_3(cluster: &mut Cluster, flag: &str) {
     );
     run(cluster, 3, &commands);
     cluster.restart(3);
-    cluster.wait_ready(3);
 }
 
 /// Waits until both old nodes have met the restored cluster, and checks that they still grant
@@ -204,6 +203,7 @@ fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
     let mut cluster = Cluster::start();
     (1..=2).for_each(|id| cluster.kill(id));
     restore_on_node_3(&mut cluster, "--first-restore");
+    cluster.wait_ready(3);
     for _ in 0..2 {
         (1..=2).for_each(|id| cluster.restart(id));
         for id in [1, 2] {
@@ -221,6 +221,7 @@ fn drill_does_not_stop_old_nodes_that_return() {
     let mut cluster = Cluster::start();
     (1..=2).for_each(|id| cluster.kill(id));
     restore_on_node_3(&mut cluster, "--drill");
+    cluster.wait_ready(3);
     (1..=2).for_each(|id| cluster.restart(id));
     assert_old_cluster_serves(&cluster);
 }
@@ -230,10 +231,11 @@ fn drill_does_not_stop_old_nodes_that_return() {
 fn restore_without_the_drill_flag_does_not_stop_a_running_cluster() {
     let mut cluster = Cluster::start();
     restore_on_node_3(&mut cluster, "--first-restore");
-    assert!(cluster.log(3).contains("treated as a drill"), "{}", cluster.log(3));
+    assert_eq!(cluster.wait_exit(3), 2);
+    assert!(cluster.log(3).contains("is still running at"), "{}", cluster.log(3));
     cluster.kill(1);
     cluster.restart(1);
-    assert_old_cluster_serves(&cluster);
+    assert_eq!(cluster.acquire("old", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
 }
 
 fn restore(arguments: &[&str]) -> Output {

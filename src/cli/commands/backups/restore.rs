@@ -67,8 +67,10 @@ pub(crate) struct RestoreArgs {
     /// reused
     #[arg(long = "first-restore", conflicts_with = "token_above")]
     first: bool,
-    /// Restore as a test, while the old cluster keeps running. Without this flag, nodes of the old
-    /// cluster shut down when they find the restored cluster at the address of a member
+    /// Restore as a test, while the old cluster keeps running. Add --drop-access, so that its
+    /// access tokens do not work in the test. Without --drill, the restored node exits if it finds
+    /// the old cluster running, and old nodes that return later exit when they find the restored
+    /// one
     #[arg(long, conflicts_with = "inspect")]
     drill: bool,
     /// Keep access tokens and the permissions of client certificates. Credentials that were revoked
@@ -306,7 +308,10 @@ pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), Cl
     // Locks are closed only with `--beside`, which adds backups of other members: a lock that is
     // held only in one of those cannot be acquired until its TTL expires.
     let access = RestoredAccess::new(access_choice, records);
-    let access_notes = access.notes(config.auth_required);
+    let mut access_notes = access.notes(config.auth_required);
+    if args.drill {
+        access_notes.extend(access.drill_warning());
+    }
     let report = StateSummary {
         closed_locks: if args.beside.is_empty() { None } else { Some(prepared.closed_locks) },
         tokens_go_on_above: Some(prepared.token_ceiling),

@@ -120,6 +120,17 @@ impl RestoredAccess {
         );
         notes
     }
+
+    /// Returns the warning for a drill that clients of the old cluster can use by mistake.
+    pub(super) fn drill_warning(&self) -> Option<String> {
+        let has_valid = self.credentials.iter().any(|credential| !credential.is_expired());
+        (self.access_kept && has_valid).then(|| {
+            "warning: this drill keeps the access tokens of production, so its clients can use the \
+             drill by mistake; to prevent that, remove `restore/` from the data directory and \
+             restore again with --drop-access"
+                .to_owned()
+        })
+    }
 }
 
 /// Lists the distinct names of the credentials, as in `ci (2 tokens), root, web (certificate)`.
@@ -149,7 +160,7 @@ fn list_names(credentials: &[&RestoredCredential]) -> String {
 mod tests {
     use super::*;
 
-    fn notes(access_kept: bool, is_auth_required: bool) -> String {
+    fn access(access_kept: bool) -> RestoredAccess {
         let credential = |name: &str, right: &str, expires_in_ms| RestoredCredential {
             token_id: String::new(),
             name: name.to_owned(),
@@ -164,8 +175,19 @@ mod tests {
             credential("web", "acquire", None),
             credential("old", "admin", Some(0)),
         ];
-        let access = RestoredAccess { access_kept, credentials, planned_freezes: 2 };
-        access.notes(is_auth_required).join("\n")
+        RestoredAccess { access_kept, credentials, planned_freezes: 2 }
+    }
+
+    fn notes(access_kept: bool, is_auth_required: bool) -> String {
+        access(access_kept).notes(is_auth_required).join("\n")
+    }
+
+    #[test]
+    fn drill_warns_only_if_it_keeps_credentials() {
+        assert!(access(true).drill_warning().is_some_and(|it| it.contains("--drop-access")));
+        assert_eq!(access(false).drill_warning(), None);
+        let open_cluster = RestoredAccess { credentials: Vec::new(), ..access(true) };
+        assert_eq!(open_cluster.drill_warning(), None);
     }
 
     #[test]
