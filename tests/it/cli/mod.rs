@@ -32,5 +32,6 @@ mod standby;
 mod terminal;
 mod thread_limits;
 mod ticks;
+mod two_clusters;
 mod unstarted_ticks;
 mod untrusted_text;

@@ -1,6 +1,7 @@
 //! The commands with which an operator checks and changes a cluster: its health (`status`,
 //! `doctor`), its members and its leader.
 
+mod cluster_survey;
 pub(crate) mod doctor;
 mod member_table;
 pub(crate) mod members;

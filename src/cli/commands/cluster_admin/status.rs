@@ -1,5 +1,5 @@
-//! `oarlock status`: shows the leader, the members, unresponsive nodes, and alarms that block
-//! grants.
+//! `oarlock status`: shows the cluster ID, the leader, the members, unresponsive nodes, and alarms
+//! that block grants.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -14,16 +14,18 @@ use crate::cli::cluster::diagnosis::{
 };
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::cluster_admin::cluster_survey::{ClusterSurvey, Mixup};
 use crate::cli::commands::cluster_admin::member_table;
 use crate::cli::output::error::{PEER_PORT_ADVICE, is_peer_port};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::{CliError, note};
 
-/// Show the cluster's leader, members and alarms
+/// Show the cluster's ID, leader, members and alarms
 ///
 /// The exit code is 0 if the cluster grants locks, 1 if an alarm blocks all grants, and 3 if there
-/// is no leader with a quorum.
+/// is no leader with a quorum. It is 2 if the endpoints lead to multiple clusters, or to another
+/// one than that in `OARLOCK_CLUSTER`.
 ///
 /// Example: oarlock status --config /etc/oarlock/oarlock.toml --token-file admin.txt
 #[derive(Debug, Args)]
@@ -89,6 +91,7 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     // A view is the cluster's status according to one node. Silent members are those that are no
     // endpoints, and that a responding node cannot reach.
     let (views, failures) = query_endpoints(globals).await;
+    check_one_cluster(globals, &views, &failures).await?;
     let silent = silent_members(globals, &views, &failures).await;
 
     let clusters = views.iter().map(|(_, view)| view.clone()).collect();
@@ -133,6 +136,23 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
         return Err(CliError::unreachable(describe_no_leader(&unchecked_voters)).with_result());
     }
     Ok(())
+}
+
+/// Fails if the endpoints lead to the wrong cluster, or to multiple ones. The status of any of them
+/// would be misleading.
+async fn check_one_cluster(
+    globals: &GlobalArgs,
+    views: &[(String, Cluster)],
+    failures: &[(String, ProbeError)],
+) -> Result<(), CliError> {
+    let views = views.iter().map(|(address, view)| (address.as_str(), Ok(view)));
+    let failures = failures.iter().map(|(address, error)| (address.as_str(), Err(error)));
+    match ClusterSurvey::take(globals, views.chain(failures)).await.mixup() {
+        Some(Mixup { found, advice }) => {
+            Err(CliError::usage(format!("the endpoints lead to {found}\n  {advice}")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Returns the voters that neither reported their status nor are known to be down, if they are
@@ -345,7 +365,12 @@ fn headline(cluster: &Cluster) -> String {
         Some(id) => format!("leader node {id}"),
         None => "no leader with a quorum".to_owned(),
     };
-    format!("{leader}, term {}, applied {}", cluster.term, cluster.applied_index)
+    let mut headline =
+        format!("{leader}, term {}, applied {}", cluster.term, cluster.applied_index);
+    if let Some(id) = &cluster.cluster_id {
+        let _ = write!(headline, ", cluster {id}");
+    }
+    headline
 }
 
 /// Formats the status as plain text: a headline, one line for each member, and then the warnings.
@@ -418,8 +443,9 @@ mod tests {
             ),
         ];
         let shown = text(&Status { cluster, unreachable, behaviour: None, stoppages: None });
-        let expected = "leader node 1, term 4, applied 9\n  node 1  n1:1\n  node 2  n2:1  its \
-                        certificate has expired\n  node 3  n3:1  unreachable\n  elsewhere:1  unreachable\n";
+        let expected = "leader node 1, term 4, applied 9, cluster c\n  node 1  n1:1\n  node 2  n2:1  \
+                        its certificate has expired\n  node 3  n3:1  unreachable\n  \
+                        elsewhere:1  unreachable\n";
         assert_eq!(shown, expected);
     }
 

@@ -14,6 +14,7 @@ use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::diagnosis::is_leader;
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::cluster_admin::cluster_survey::{ClusterSurvey, Mixup};
 
 const ASK_LEADER_ADVICE: &str =
     "only the leader knows this; see the checks `reachable` and `leader`";
@@ -35,10 +36,15 @@ const DIVERGED_METRIC: &str = "oarlock_members_different";
 /// Queries the nodes of a running cluster, and checks what they report.
 pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
     let reports = reports::fetch(globals).await;
+    let statuses = reports.iter().map(|report| (report.address.as_str(), report.cluster.as_ref()));
+    let survey = ClusterSurvey::take(globals, statuses).await;
 
-    // All other checks need the status of at least one node.
+    // The other checks need the status of at least one node. A mixup can be why there is none.
     let mut checks = vec![reachable(&reports).named("reachable")];
     if cluster_views(&reports).next().is_none() {
+        if survey.mixup().is_some() {
+            checks.push(identity(&survey).named("cluster"));
+        }
         return checks;
     }
 
@@ -57,7 +63,7 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
     );
 
     checks.extend([
-        identity(&reports).named("cluster"),
+        identity(&survey).named("cluster"),
         leader(&reports).named("leader"),
         quorum(&reports).named("quorum"),
         grants(&alarms).named("grants"),
@@ -94,18 +100,15 @@ async fn clocks(globals: &GlobalArgs, reports: &[NodeReport]) -> Finding {
 }
 
 /// Checks that all nodes belong to one bootstrapped cluster.
-fn identity(reports: &[NodeReport]) -> Finding {
-    let cluster_ids: BTreeSet<&str> =
-        cluster_views(reports).filter_map(|view| view.cluster_id.as_deref()).collect();
-    match cluster_ids.len() {
-        0 => fail(
+fn identity(survey: &ClusterSurvey) -> Finding {
+    if let Some(Mixup { found, advice }) = survey.mixup() {
+        return fail(found, advice);
+    }
+    match survey.cluster_id() {
+        Some(cluster_id) => pass(cluster_id),
+        None => fail(
             "no cluster has been bootstrapped",
             "start all initial members, and check their logs",
-        ),
-        1 => pass(comma_separated(&cluster_ids)),
-        count => fail(
-            format!("{count} clusters: {}", comma_separated(&cluster_ids)),
-            "the endpoints belong to different clusters; correct --endpoint or OARLOCK_ENDPOINTS",
         ),
     }
 }
@@ -330,8 +333,7 @@ mod tests {
     #[test]
     fn healthy_cluster_passes_all_checks() {
         let responses: Vec<NodeReport> = (1..=3).map(|id| node(id, |_| ())).collect();
-        for finding in [reachable, identity, leader, quorum, members].map(|check| check(&responses))
-        {
+        for finding in [reachable, leader, quorum, members].map(|check| check(&responses)) {
             assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
         }
     }
@@ -341,8 +343,7 @@ mod tests {
         let checked = |check: fn(&[NodeReport]) -> Finding, responses: &[NodeReport]| {
             check(responses).verdict
         };
-        let stranger = node(2, |status| status.cluster_id = Some("d".to_owned()));
-        assert_eq!(checked(identity, &[node(1, |_| ()), stranger]), Verdict::Fail);
+        assert_eq!(identity(&ClusterSurvey::default()).verdict, Verdict::Fail);
         assert_eq!(checked(leader, &[node(1, |status| status.leader_id = None)]), Verdict::Fail);
         let other = node(2, |status| status.leader_id = Some(2));
         assert_eq!(checked(leader, &[node(1, |_| ()), other]), Verdict::Warn);

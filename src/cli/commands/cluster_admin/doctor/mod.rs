@@ -30,9 +30,9 @@ use crate::cli::cluster::global_args::GlobalArgs;
 const NAMES_MAX: usize = 5;
 
 const EXAMPLES: &str = "\
-Without --config, checks the cluster at the endpoints: reachability, leader, quorum, alarms,
-members, the links between them, elections, versions, limits, rejected identities, JWT credentials
-that strangers can use, and the expiry of access tokens and certificates.
+Without --config, checks the cluster at the endpoints: reachability, the cluster ID, leader,
+quorum, alarms, members, the links between them, elections, versions, limits, rejected identities,
+JWT credentials that strangers can use, and the expiry of access tokens and certificates.
 
 With --config, checks this host for a node with that configuration: settings, disk, clocks,
 limits, certificates, authentication, peers, the member list and audit log. The node need not be
