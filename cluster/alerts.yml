@@ -83,6 +83,19 @@ groups:
             Clones can form a second cluster that grants the same locks. The node's log has the
             address of the copy. Stop it.
           runbook: docs/operations/runbooks.md#oarlockcopiednode
+      - alert: OarlockMultipleClusters
+        # The range also finds a cluster that has taken the place of another, as after a loss of
+        # all disks. A restore creates a new ID too.
+        expr: >-
+          count by (cluster, namespace)
+          (count by (cluster, namespace, id) (last_over_time(oarlock_cluster{job="oarlock"}[1h]))) > 1
+        labels: {severity: page}
+        annotations:
+          summary: "The nodes have reported {{ $value }} cluster IDs within an hour, so a lock may have two holders"
+          description: >-
+            This is expected for an hour after a restore. Otherwise, a node belongs to another
+            cluster, or the nodes have lost their data. Run `oarlock status` with all their addresses.
+          runbook: docs/operations/runbooks.md#oarlockmultipleclusters
       - alert: OarlockCommitStalled
         # The leader steps down within seconds, so the metric stays 1 for five minutes.
         expr: oarlock_commit_stalled{job="oarlock"} == 1

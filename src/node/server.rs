@@ -184,6 +184,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let ClusterMember { identity, store, peers, handlers, mut tasks } = member;
     let local = &peers.local;
     let log = &store.log;
+    metrics.belongs_to(identity.cluster_id);
 
     let (state, machine) = open_state(host, &store, identity.cluster_id, local).await?;
     let audit = audit(config, identity.cluster_id, &machine, metrics)

@@ -1,8 +1,8 @@
 //! The metrics of one node, in the Prometheus text format. Metric and label names are released.
 //!
 //! Counters and histograms are updated as events occur. Most gauges are read from the node's state
-//! at scrape time. No label contains a lock name, an owner or an id, because their cardinality is
-//! unbounded.
+//! at scrape time. No label contains a lock name, an owner or a lease id, because their cardinality
+//! is unbounded.
 //!
 //! `docs/reference/metrics.md` is generated from the registered metrics. Run `just references`
 //! after changing one.
@@ -72,6 +72,7 @@ pub struct Metrics {
     snapshot_bytes: U64Gauge,
     last_backup: U64Gauge,
     build: Family<BuildLabels, U64Gauge>,
+    cluster: Family<[(&'static str, String); 1], U64Gauge>,
     limits: LimitMetrics,
     process: ProcessMetrics,
 }
@@ -225,6 +226,7 @@ impl Metrics {
                 &["version", "protocol", "level"],
                 "Always 1; labels give version, protocol and feature level",
             ),
+            cluster: family(r, "cluster", &["id"], "Always 1; the label gives the cluster ID"),
             limits: LimitMetrics::new(r),
             process: ProcessMetrics::started_now(),
             registry,
@@ -241,6 +243,11 @@ impl Metrics {
     pub fn speaks(&self, protocol: u16) {
         let version = env!("CARGO_PKG_VERSION");
         self.build.get_or_create(&BuildLabels { version, protocol, level: LEVEL }).set(1);
+    }
+
+    /// Publishes `oarlock_cluster`, with the ID of the node's cluster.
+    pub fn belongs_to(&self, cluster_id: u128) {
+        self.cluster.get_or_create(&[("id", format!("{cluster_id:032x}"))]).set(1);
     }
 
     /// Renders the response body of `/metrics`.

@@ -24,7 +24,7 @@ Kubernetes gate has [metrics of its own](gate.md#metrics-and-alerts), which
 start with `oarlock_gate_`.
 
 A metric with labels is absent until it has a sample. A histogram has the series `_bucket`, `_sum`
-and `_count`. No label of `/metrics` contains a lock name, an owner or an ID.
+and `_count`. No label of `/metrics` contains a lock name, an owner or a lease ID.
 
 | Metric | Type | Labels | Meaning |
 |---|---|---|---|

@@ -20,6 +20,8 @@ RULES = ROOT / "cluster/alerts.yml"
 DAY = 86_400
 LAST_BACKUP = "oarlock_last_backup_timestamp_seconds"
 COMPARISON_AGE = "oarlock_comparison_age_seconds"
+CLUSTER_ID = 'oarlock_cluster{id="a"}'
+OTHER_CLUSTER_ID = 'oarlock_cluster{id="b"}'
 
 # Maps a series to its first value and its increase per minute. The name "ready" stands for
 # up{job="oarlock-ready"}.
@@ -34,10 +36,12 @@ HEALTHY: Node = {
     "oarlock_log_applied_index": (100, 0),
     "oarlock_snapshot_index": (0, 0),
     'oarlock_build{version="1"}': (1, 0),
+    CLUSTER_ID: (1, 0),
     'oarlock_limit_max{limit="streams"}': (100, 0),
 }
+FOREIGN: Node = {name: it for name, it in HEALTHY.items() if name != CLUSTER_ID} | {OTHER_CLUSTER_ID: (1, 0)}
 # The second cluster is also busy, runs another release, and has credentials with the same names.
-NEIGHBOR: Node = {name: it for name, it in HEALTHY.items() if "build" not in name} | {
+NEIGHBOR: Node = {name: it for name, it in FOREIGN.items() if "build" not in name} | {
     "oarlock_log_applied_index": (1_000_000, 0),
     'oarlock_build{version="2"}': (1, 0),
     "oarlock_fsync_seconds_count": (0, 1e6),
@@ -90,6 +94,7 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("StatesNotCompared", 20, [FOLLOWER] * 3),
     ("", 5, [FOLLOWER] * 3),
     ("CopiedNode", 10, first_node({"oarlock_peer_conflicts": (1, 0)})),
+    ("MultipleClusters", 10, [FOREIGN, HEALTHY, HEALTHY]),
     ("CommitStalled", 10, first_node({"oarlock_commit_stalled": (1, 0)})),
     ("DiskFull", 10, first_node({"oarlock_disk_low": (1, 0), "oarlock_is_leader": (0, 0)})),
     ("DiskFull LeaderDiskFull", 10, first_node({"oarlock_disk_low": (1, 0)})),
@@ -216,6 +221,13 @@ class Monitoring(unittest.TestCase):
     def test_adding_cluster_label_pages_nobody(self) -> None:
         series = input_series([HEALTHY] * 3, "", 5) + input_series([HEALTHY] * 3, 'cluster="prod"', 30)
         self.evaluate([case(series, 30, "", "")])
+
+    def test_new_cluster_pages_for_an_hour(self) -> None:
+        series = input_series([{"up": (1, 0), "ready": (1, 0)}], "", 90)
+        for cluster_id, values in {"old": "1x10", "new": "_x15 1x75"}.items():
+            series.append({"series": f'oarlock_cluster{{job="oarlock",id="{cluster_id}"}}', "values": values})
+        alerts_by_minute = {10: "", 20: "MultipleClusters", 65: "MultipleClusters", 80: ""}
+        self.evaluate([case(series, minute, alerts, "") for minute, alerts in alerts_by_minute.items()])
 
     def test_backup_alert_ignores_changes_of_nodes(self) -> None:
         histories = {

@@ -296,12 +296,13 @@ fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
     let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
     let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
     #[rustfmt::skip]
-    let all: [(_, &'static [&'static str], _, _); 18] = [
+    let all: [(_, &'static [&'static str], _, _); 19] = [
         ("the cluster never had a backup", &["OarlockNoBackup"], 51 * 60, now.clone()),
         ("an upgrade is not finished", &["OarlockMixedBuilds"], 25 * 60, upgrade),
         ("a member has another state", &["OarlockStatesDiffer"], 20, different),
         ("a member cannot be compared", &["OarlockStatesNotCompared"], 20, uncompared),
         ("a clone connects", &["OarlockCopiedNode"], 20, with(now, "oarlock_peer_conflicts", "", 1.0)),
+        ("a node has another cluster ID", &["OarlockMultipleClusters"], 20, with(now, "oarlock_cluster", ",id=\"0\"", 1.0)),
         ("a leader cannot commit", &["OarlockCommitStalled"], 20, with(now, "oarlock_commit_stalled", "", 1.0)),
         ("an authority runs out", &of_node[..1], 90, certificate("api-authority", 9.0, 3650.0)),
         ("a certificate runs out soon", of_node, 90, certificate("peers", 2.0, 365.0)),
