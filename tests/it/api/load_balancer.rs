@@ -1,12 +1,13 @@
 //! Tests single-address clients behind a load balancer, with the shipped `cluster/haproxy.cfg`.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::protocols::compatibility::{
     ALL_PROTOCOLS, Client, Lockgate, TIMEOUT, Terraform, Tracker,
 };
-use crate::support::cluster::{Cluster, eventually, free_ports};
+use crate::support::cluster::{Cluster, eventually, free_address};
 use crate::support::http::send_request;
 use crate::support::requires::{HAPROXY, require};
 
@@ -20,23 +21,63 @@ impl Drop for Balancer {
     }
 }
 
-/// Starts `haproxy` with the shipped configuration, substituting the addresses of this cluster.
-fn balance(cluster: &Cluster, port: u16) -> Balancer {
+/// Starts `haproxy` with the shipped configuration, in which `addresses` replaces the documented
+/// ones. Its log goes to `dir/haproxy.log`.
+fn balance(dir: &Path, addresses: &[(String, String)], cluster_id: Option<&str>) -> Balancer {
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/haproxy.cfg");
     let mut text = fs::read_to_string(shipped).expect("the config is readable");
-    for node in &cluster.nodes {
-        let documented = format!("10.0.0.{}:7400", node.id);
-        assert!(text.contains(&documented), "{documented} is in the file");
-        text = text.replace(&documented, &node.api);
+    for (documented, actual) in addresses {
+        assert!(text.contains(documented), "{documented} is in the file");
+        text = text.replace(documented, actual);
     }
-    text = text.replace("bind :7400", &format!("bind 127.0.0.1:{port}"));
-    // Omit the Redis section, because this cluster has no Redis listener.
-    let end = text.find("# Clients of Redis.").expect("a second part");
-    let config = cluster.dir.path().join("haproxy.cfg");
-    fs::write(&config, &text[..end]).expect("the file is written");
+    assert!(!text.contains("10.0.0.") && !text.contains("bind :"), "{text}");
+    let config = dir.join("haproxy.cfg");
+    fs::write(&config, text).expect("the file is written");
+
+    let log = fs::File::create(dir.join("haproxy.log")).expect("the file is created");
     let mut haproxy = Command::new("haproxy");
-    haproxy.arg("-f").arg(&config).stdin(Stdio::null()).stderr(Stdio::null());
+    haproxy.env_remove("OARLOCK_CLUSTER").envs(cluster_id.map(|id| ("OARLOCK_CLUSTER", id)));
+    haproxy.arg("-f").arg(&config).stdin(Stdio::null()).stderr(log);
     Balancer(haproxy.stdout(Stdio::null()).spawn().expect("the command starts"))
+}
+
+/// Returns the replacements for a load balancer that serves the API of these nodes at `address`.
+/// Nothing listens at their Redis addresses, but the health check uses the API.
+fn addresses(address: &str, nodes: [&str; 3]) -> Vec<(String, String)> {
+    let mut addresses = vec![
+        ("bind :7400".to_owned(), format!("bind {address}")),
+        ("bind :7402".to_owned(), format!("bind {}", free_address())),
+    ];
+    for (id, api) in (1..).zip(nodes) {
+        let (_, port) = api.rsplit_once(':').expect("the address has a port");
+        let redis = format!("{} port {port}", free_address());
+        addresses.push((format!("10.0.0.{id}:7400"), api.to_owned()));
+        addresses.push((format!("10.0.0.{id}:7402 port 7400"), redis));
+    }
+    addresses
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn load_balancer_with_cluster_id_marks_foreign_node_down() {
+    require(&[HAPROXY]);
+    let (own, foreign) = (Cluster::single(), Cluster::single());
+    let cluster_id = own.retry_request("GET", "/v1/cluster", "").text("cluster_id");
+    let address = free_address();
+    let addresses = addresses(&address, [own.api(1), foreign.api(1), own.api(1)]);
+    let _balancer = balance(own.dir.path(), &addresses, Some(&cluster_id));
+
+    eventually("the foreign node is down for both ports", || {
+        let log = fs::read_to_string(own.dir.path().join("haproxy.log")).ok()?;
+        let is_down = |port: &str| log.contains(&format!("Server {port}/node2 is DOWN"));
+        (is_down("api") && is_down("redis")).then_some(())
+    });
+    for _ in 0..6 {
+        let status = eventually("a node responds", || {
+            send_request(&address, "GET", "/v1/cluster", "", TIMEOUT).ok()
+        });
+        assert_eq!(status.text("cluster_id"), cluster_id);
+    }
 }
 
 #[test]
@@ -44,9 +85,9 @@ fn balance(cluster: &Cluster, port: u16) -> Balancer {
 fn clients_behind_load_balancer_keep_locks_when_node_dies() {
     require(&[HAPROXY]);
     let mut cluster = Cluster::with(ALL_PROTOCOLS);
-    let port = free_ports(1)[0];
-    let _balancer = balance(&cluster, port);
-    let address = format!("127.0.0.1:{port}");
+    let address = free_address();
+    let addresses = addresses(&address, [1, 2, 3].map(|id| cluster.api(id)));
+    let _balancer = balance(cluster.dir.path(), &addresses, None);
     let ready = || {
         send_request(&address, "GET", "/readyz", "", TIMEOUT)
             .ok()
