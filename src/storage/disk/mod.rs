@@ -184,7 +184,7 @@ impl Files for Disk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        File::open(&self.dir)?.sync_all()
+        sync_directory(&self.dir)
     }
 
     fn release_reserve(&self) -> io::Result<bool> {
@@ -253,14 +253,22 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
 
     for parent in parents {
-        match File::open(parent) {
-            Ok(parent) => parent.sync_all()?,
+        match sync_directory(&parent) {
             // The parent belongs to another user, who also created the directory in it.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-            Err(error) => return Err(error),
+            result => result?,
         }
     }
     Ok(())
+}
+
+/// Fsyncs a directory. Some file systems cannot, and report only "Invalid argument", so the error
+/// names the operation and the path.
+pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| {
+        let message = format!("fsync of the directory {} failed: {error}", dir.display());
+        io::Error::new(error.kind(), message)
+    })
 }
 
 /// Returns the directories to fsync after `dir` is created: the parent of each missing directory.
@@ -390,6 +398,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn failed_directory_sync_names_path_and_operation() {
+        // The file system of /proc has no fsync.
+        let error = create_dir(Path::new("/proc/self")).expect_err("the parent cannot be synced");
+        assert!(error.to_string().starts_with("fsync of the directory /proc failed: "), "{error}");
+    }
 
     #[test]
     fn create_dir_restricts_mode_of_new_directories_only() {

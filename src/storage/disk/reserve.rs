@@ -157,7 +157,7 @@ impl DiskReserve {
 
         file.sync_all()?;
         if let Some(dir) = self.path.parent() {
-            File::open(dir)?.sync_all()?;
+            disk::sync_directory(dir)?;
         }
         Ok(())
     }

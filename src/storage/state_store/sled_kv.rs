@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::codec::invalid;
-use crate::disk::{Disk, Files, if_exists, quota_as_full};
+use crate::disk::{Disk, Files, if_exists, quota_as_full, sync_directory};
 use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
 
 /// Delay between attempts to open a database that is still closing.
@@ -159,9 +159,9 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
         sync_if_exists(&entry)?;
     }
 
-    File::open(path)?.sync_all()?;
+    sync_directory(path)?;
     if let Some(parent) = path.parent() {
-        File::open(parent)?.sync_all()?;
+        sync_directory(parent)?;
     }
     Ok(())
 }
