@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
-use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,7 +16,7 @@ use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::json::{decode, is_body_of};
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, HttpConnection, RawResponse, SendState, request_head,
+    AttemptError, HttpConnection, RawResponse, SendState, is_streamed_success, request_head,
 };
 use crate::transport::hedge::{AttemptContext, HEDGE_DELAY, deadline_after};
 use crate::wire::BackupProgress;
@@ -195,10 +194,7 @@ impl Client {
 async fn request_backup(connection: &mut HttpConnection) -> Result<BackupStart, AttemptError> {
     let head = request_head(&Method::POST, "/v1/backup");
     let response = connection.send(head, &Bytes::new(), &SendState::default()).await?;
-    let content_type = response.headers().get(CONTENT_TYPE);
-    if response.status().is_success()
-        && content_type.is_some_and(|media_type| media_type == "application/octet-stream")
-    {
+    if is_streamed_success(&response, "application/octet-stream") {
         return Ok(BackupStart::Download(response.into_body()));
     }
 

@@ -106,12 +106,6 @@ impl Client {
         self.binding().id()
     }
 
-    /// Returns the IDs of the other clusters whose nodes have responded.
-    #[doc(hidden)]
-    pub fn foreign_clusters(&self) -> Vec<ClusterId> {
-        self.binding().foreign_ids()
-    }
-
     /// Returns a clone that never changes its cluster. Once the client has done so, every request
     /// of the clone fails.
     #[doc(hidden)]

@@ -19,7 +19,8 @@ use crate::stream::WatchEvent;
 use crate::transport::backoff::jitter;
 use crate::transport::binding::ClusterBinding;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, is_event_stream, request_head,
+    AttemptError, ConnectionPurpose, EVENT_STREAM, HttpConnection, is_streamed_success,
+    request_head,
 };
 use crate::transport::copies::CopyTracker;
 use crate::transport::event_stream::{EventStream, StreamError, StreamEvent};
@@ -281,7 +282,7 @@ impl Watch<'_> {
         }
 
         let response = connection.send(head, &Bytes::new(), &send_state).await?;
-        if is_event_stream(&response) {
+        if is_streamed_success(&response, EVENT_STREAM) {
             let events = EventStream::new(response.into_body());
             let stream = WatchStream { node, _connection: connection, events };
             return Ok(OpenResult::Opened(Box::new(stream)));
@@ -293,10 +294,10 @@ impl Watch<'_> {
         let response = connection.read(response, is_success_body).await?;
         let (status, body) = self.client.classify(response)?;
         let error = response_error(status, &body);
-        if !status.is_server_error() {
-            Ok(OpenResult::Rejected(error))
-        } else {
+        if status.is_server_error() {
             Err(AttemptError::NotApplied(error.to_string()))
+        } else {
+            Ok(OpenResult::Rejected(error))
         }
     }
 }

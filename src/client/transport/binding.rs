@@ -9,16 +9,12 @@
 //! its cluster (see `replacement`), it ends that binding, and creates another for later calls.
 //! Nothing that began earlier can then use the new cluster, because it never learns the new ID.
 
-use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hyper::HeaderMap;
 use tokio::sync::SetOnce;
 
 use crate::wire::{CLUSTER_HEADER, ClusterId, RESTORED_FROM_HEADER};
-
-/// Maximum number of other clusters that a binding remembers for diagnosis.
-const FOREIGN_IDS_MAX: usize = 16;
 
 /// The client's attachment to one cluster, and to the clusters that are restored from it.
 #[derive(Debug, Default)]
@@ -33,7 +29,6 @@ struct BindingState {
     /// `None` until a node has sent an ID. `oarlock dev`, fakes and older nodes never do.
     id: Option<ClusterId>,
     has_reached_node: bool,
-    foreign_ids: BTreeSet<ClusterId>,
     /// The last response of another cluster, unless the client's own has responded since.
     last_foreign: Option<ForeignCluster>,
 }
@@ -119,10 +114,6 @@ impl ClusterBinding {
         self.state().has_reached_node
     }
 
-    pub(crate) fn foreign_ids(&self) -> Vec<ClusterId> {
-        self.state().foreign_ids.iter().copied().collect()
-    }
-
     /// The other cluster that has responded since the last response of the client's own.
     pub(crate) fn last_foreign(&self) -> Option<ForeignCluster> {
         self.state().last_foreign
@@ -145,9 +136,6 @@ impl ClusterBinding {
 
 impl BindingState {
     fn record_foreign(&mut self, id: Option<ClusterId>, own_id: ClusterId) -> ForeignCluster {
-        if self.foreign_ids.len() < FOREIGN_IDS_MAX {
-            self.foreign_ids.extend(id);
-        }
         *self.last_foreign.insert(ForeignCluster { id, own_id })
     }
 }
@@ -177,7 +165,7 @@ pub(crate) mod tests {
         assert_eq!(binding.check(&head(b'a', None)), Ok(()));
         let foreign = ForeignCluster { id: Some(id(b'b')), own_id: id(b'a') };
         assert_eq!(binding.check(&head(b'b', None)), Err(foreign));
-        assert_eq!((binding.id(), binding.foreign_ids()), (Some(id(b'a')), vec![id(b'b')]));
+        assert_eq!(binding.id(), Some(id(b'a')));
     }
 
     #[test]

@@ -330,11 +330,22 @@ pub(crate) async fn read_response(
     Ok((status, collected.to_bytes()))
 }
 
+/// Whether a response is a node's success, whose body of this media type is read as it arrives. A
+/// gateway may have rewritten either the media type or the node's headers.
+pub(crate) fn is_streamed_success(response: &Response<Incoming>, media_type: &str) -> bool {
+    is_success_of_type(response, media_type)
+        || (response.status().is_success() && has_node_headers(response))
+}
+
 /// Whether the response is a successful event stream.
 pub(crate) fn is_event_stream(response: &Response<Incoming>) -> bool {
+    is_success_of_type(response, EVENT_STREAM)
+}
+
+fn is_success_of_type(response: &Response<Incoming>, media_type: &str) -> bool {
     let Some(content_type) = response.headers().get(CONTENT_TYPE) else { return false };
     response.status().is_success()
-        && content_type.to_str().is_ok_and(|media_type| media_type.starts_with(EVENT_STREAM))
+        && content_type.to_str().is_ok_and(|actual| actual.starts_with(media_type))
 }
 
 /// Creates a request builder.

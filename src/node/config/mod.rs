@@ -71,6 +71,7 @@ impl Protocol {
 /// variables.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent switch")]
 pub struct Config {
     /// ID of this node when the cluster is bootstrapped, at least 1. It also selects the node's
     /// entry in `members`. A node that joins later gets its ID from the join token, and can keep
