@@ -55,6 +55,7 @@ fn injected_bugs_are_not_stale() {
     fails(bug("it_fails", "tests/novel.rs"), "no test");
     fails(bug("it_holds", "Cargo.toml"), "does not apply");
     fails(stale_bugs(&[]), "no injected bugs");
+    assert!(is_seed_budget("Seeds: 200 of 20 s") && !is_seed_budget("Seeds: 1..9 of 20 s"));
 }
 
 #[test]
@@ -180,7 +181,8 @@ fn stale_bugs(files: &[File]) -> Vec<String> {
         let has_test = !runs_tests || command.split(' ').any(|word| tests.contains(word));
         // The harness of the examples checks the row that a patch names.
         let names_trial = path.starts_with("tests/clients/examples/faults/");
-        if !names_trial && (command.is_empty() || !has_test) {
+        let has_seed_budget = text.lines().any(is_seed_budget);
+        if !names_trial && !has_seed_budget && (command.is_empty() || !has_test) {
             violations.push(format!("{path}: no test `{command}` exists"));
         }
         if let Err(why) = check_patch(text) {
@@ -188,6 +190,13 @@ fn stale_bugs(files: &[File]) -> Vec<String> {
         }
     }
     violations
+}
+
+/// Whether a line has the form `Seeds: 200 of 20 s`.
+fn is_seed_budget(line: &str) -> bool {
+    let words: Vec<&str> = line.split(' ').collect();
+    let ["Seeds:", count, "of", seconds, "s"] = words[..] else { return false };
+    count.parse::<u32>().is_ok() && seconds.parse::<u32>().is_ok()
 }
 
 fn check_patch(text: &str) -> Result<(), String> {
