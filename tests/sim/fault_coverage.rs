@@ -108,17 +108,6 @@ pub(crate) const REACHED: &[&str] = &[
     "a locked state read back",
 ];
 
-/// The events that only long runs have to reach.
-const RARE: [&str; 3] = [
-    // A node must be down until its peers have purged the entries that it needs, and a client must
-    // then watch at that node.
-    "a watcher told of a gap",
-    // Two deployments of one pipeline must be granted the same lock, the later with a lower build.
-    "an older build granted by an override",
-    // A client's link must fail just as it sends such a write, and stay down beyond its timeout.
-    "a write by name that arrived after its client had disconnected",
-];
-
 #[derive(Default)]
 struct State {
     /// The kind of each planned fault, at index `id - 1`.
@@ -233,16 +222,11 @@ impl Tally {
     }
 
     /// Lists the fault kinds that were never triggered, and the events that never occurred.
-    pub(crate) fn never(
-        &self,
-        kinds: impl Iterator<Item = &'static str>,
-        are_long: bool,
-    ) -> Vec<String> {
+    pub(crate) fn never(&self, kinds: impl Iterator<Item = &'static str>) -> Vec<String> {
         let bit = |kind: &str| self.kinds.get(kind).is_some_and(|(_, triggered)| *triggered > 0);
         let idle = kinds.filter(|kind| !bit(kind)).map(|kind| format!("{kind} never bit"));
         let reached = |what: &&&str| !self.reached.contains_key(**what);
-        let expected = REACHED.iter().filter(|what| are_long || !RARE.contains(*what));
-        let missed = expected.filter(reached).map(|what| format!("never: {what}"));
+        let missed = REACHED.iter().filter(reached).map(|what| format!("never: {what}"));
         idle.chain(missed).collect()
     }
 

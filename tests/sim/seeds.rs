@@ -15,12 +15,11 @@ use crate::trace::lock;
 const LINES_MAX: u64 = 20;
 const PROGRESS_EVERY: u64 = 250;
 
-/// With at least this many seeds, every fault kind must be triggered and every expected event must
-/// occur.
-const COVERAGE_MIN_SEEDS: u64 = 200;
-
-/// With at least this many long runs, every fault kind must also coincide with every activity.
-const PAIR_COVERAGE_MIN_SEEDS: u64 = 1_000;
+/// With at least this many long runs, every fault kind must be triggered and coincide with every
+/// activity, and every expected event must occur. A smaller range only prints its coverage, because
+/// it can miss an event by chance. This many seeds miss an event that one seed in 200 reaches less
+/// than once in a million ranges.
+const COVERAGE_MIN_SEEDS: u64 = 3_000;
 const LONG_BUSY_MS: u64 = 20_000;
 
 /// How many failures are described. For the rest only the seeds are printed.
@@ -157,16 +156,14 @@ fn check(seeds: &Seeds, sum: &Sum) -> String {
     if !others.is_empty() {
         let _infallible = writeln!(text, "and the seeds {others:?}");
     }
-    let mut missed = Vec::new();
-    let are_long = seeds.length.busy_ms >= LONG_BUSY_MS;
-    if sum.runs >= COVERAGE_MIN_SEEDS {
-        missed.extend(sum.tally.never(faults::kinds(), are_long));
+    if sum.runs < COVERAGE_MIN_SEEDS || seeds.length.busy_ms < LONG_BUSY_MS {
+        return text;
     }
-    if sum.runs >= PAIR_COVERAGE_MIN_SEEDS && are_long {
-        // The renewals of the clients that run during a partial fault are not observed.
-        let kinds = faults::kinds().filter(|kind| *kind != faults::partial::KIND);
-        missed.extend(sum.tally.never_met(kinds));
-    }
+
+    let mut missed = sum.tally.never(faults::kinds());
+    // The renewals of the clients that run during a partial fault are not observed.
+    let kinds = faults::kinds().filter(|kind| *kind != faults::partial::KIND);
+    missed.extend(sum.tally.never_met(kinds));
     if !missed.is_empty() {
         let _infallible = writeln!(text, "must be reached and was not: {missed:#?}");
     }
