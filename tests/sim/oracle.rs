@@ -44,8 +44,7 @@ pub(crate) struct Oracle {
     now: Now,
     trace: Trace,
     coverage: FaultCoverage,
-    /// `None` if only replication is checked.
-    log_checks: Option<LogOracle>,
+    log_checks: LogOracle,
     invariants: Vec<Box<dyn Invariant>>,
     /// Hash of the events and outcomes of each entry, by its index.
     effects: BTreeMap<u64, u64>,
@@ -71,7 +70,7 @@ impl Oracle {
             now,
             trace,
             coverage: coverage.clone(),
-            log_checks: Some(LogOracle::default()),
+            log_checks: LogOracle::default(),
             invariants: invariants::all(coverage),
             effects: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -85,10 +84,9 @@ impl Oracle {
         }))
     }
 
-    /// Turns off the invariants that rely on the labels and reports of `clients`.
-    pub(crate) fn check_only_replication(&mut self) {
-        self.log_checks = None;
-        self.invariants = invariants::of_replication();
+    /// Adds an invariant that holds only for one workload.
+    pub(crate) fn add_invariant(&mut self, invariant: impl Invariant + 'static) {
+        self.invariants.push(Box::new(invariant));
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "callers make the text for this")]
@@ -172,8 +170,7 @@ impl Oracle {
     }
 
     fn check_log(&mut self, index: u64, entry: &Entry<'_>) {
-        let Some(log_checks) = &mut self.log_checks else { return };
-        match log_checks.check_entry(entry.commands, entry.events, entry.outcomes) {
+        match self.log_checks.check_entry(entry.commands, entry.events, entry.outcomes) {
             Ok(reached) => reached.into_iter().for_each(|situation| self.coverage.reach(situation)),
             Err(why) => self.report_violation(format!("{why}, in entry {index}")),
         }

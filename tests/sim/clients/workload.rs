@@ -15,9 +15,11 @@ use super::probe::probe;
 use super::watcher::Watcher;
 use super::work::Client;
 use crate::cluster::Cluster;
+use crate::invariants::metadata::Metadata;
 use crate::node::runtime;
 use crate::random::Random;
 use crate::swarm::Breadth;
+use crate::trace::lock;
 use crate::workload::Workload;
 
 /// Number of clients that act as named holders.
@@ -57,6 +59,7 @@ impl ServiceClients {
         breadth: Breadth,
         mut random: Random,
     ) -> Self {
+        lock(&cluster.common.oracle).add_invariant(Metadata);
         let env = ClientEnv {
             now: cluster.now.clone(),
             listeners: cluster.listeners.clone(),

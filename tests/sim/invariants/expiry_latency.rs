@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use oarlock_core::command::NewTtl;
 use oarlock_core::event::EventKind;
-use oarlock_core::ids::{LeaseId, SessionId};
+use oarlock_core::ids::{LeaseId, SessionId, Token};
 use oarlock_core::outcome::{Grant, Outcome, SessionInfo};
 use oarlock_core::time::LeaseTime;
 
-use super::{Entry, Invariant};
+use super::{Entry, Invariant, KeyWrite};
 use crate::fault_coverage::FaultCoverage;
 
 /// P4 guarantees 200 ms. The rest allows for one message and one fsync.
@@ -33,11 +34,13 @@ struct Due {
 pub(super) struct ExpiryLatency {
     coverage: FaultCoverage,
     due: BTreeMap<What, Due>,
+    /// The first lease of each grant that has not ended.
+    leases: BTreeMap<Token, LeaseId>,
 }
 
 impl ExpiryLatency {
     pub(super) fn new(coverage: FaultCoverage) -> Self {
-        Self { coverage, due: BTreeMap::new() }
+        Self { coverage, due: BTreeMap::new(), leases: BTreeMap::new() }
     }
 
     /// Records a new deadline. A retry that does not extend the deadline does not restart the
@@ -52,6 +55,7 @@ impl ExpiryLatency {
 
     /// Records the deadline of a lease with its own TTL. The session keeps the others alive.
     fn granted(&mut self, grant: &Grant, stable_ms: u64) {
+        self.leases.insert(grant.token, grant.lease_id);
         if let (None, Some(ttl_ms), Some(deadline)) =
             (grant.session_id, grant.ttl_ms, grant.deadline)
         {
@@ -66,6 +70,17 @@ impl ExpiryLatency {
             (self.due.contains_key(&what), grant.ttl_ms, grant.deadline)
         {
             self.keep(what, ttl_ms, deadline, stable_ms);
+        }
+    }
+
+    /// Unlike a renewal, a write can also shorten or remove a TTL.
+    fn written(&mut self, write: &KeyWrite, stable_ms: u64) {
+        let Some(what) = self.leases.get(&write.token).copied().map(What::Lease) else { return };
+        if write.ttl != NewTtl::Keep {
+            self.due.remove(&what);
+        }
+        if let NewTtl::Ms(ttl) = write.ttl {
+            self.keep(what, ttl.ms(), write.at.plus_ms(ttl.ms()), stable_ms);
         }
     }
 
@@ -103,6 +118,7 @@ impl Invariant for ExpiryLatency {
             match &event.kind {
                 EventKind::Granted { grant, .. } => self.granted(grant, stable_ms),
                 EventKind::Ended { ended, .. } => {
+                    ended.token.and_then(|token| self.leases.remove(&token));
                     self.ended(What::Lease(ended.lease_id), stable_ms);
                 }
                 EventKind::SessionEnded { session_id } => {
@@ -115,6 +131,9 @@ impl Invariant for ExpiryLatency {
                 | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
+        }
+        for write in entry.key_writes() {
+            self.written(&write, stable_ms);
         }
         // A kept lease has no TTL.
         for grant in entry.kept() {

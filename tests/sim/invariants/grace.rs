@@ -14,7 +14,7 @@ use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome};
 use oarlock_core::time::LeaseTime;
 
-use super::{ClientResponse, Entry, Invariant, Observation};
+use super::{ClientResponse, Entry, Invariant, LABEL_KEY, Observation, noted_in};
 use crate::fault_coverage::FaultCoverage;
 
 /// The longest grace period after a closed connection.
@@ -27,7 +27,8 @@ const BUSY_EVENT_COUNT: usize = 32;
 /// A request that waits, or whose client has not received its grant.
 #[derive(Debug)]
 struct Waiter {
-    label: String,
+    /// `None` for the requests of `users`, which do not report when they close a connection.
+    label: Option<String>,
     grace_ms: u64,
     /// Set while the waiter is detached.
     grace_until: Option<LeaseTime>,
@@ -93,7 +94,7 @@ impl Grace {
             return;
         }
         self.waiters.entry(lease_id).or_insert_with(|| Waiter {
-            label: acquire.owner.as_str().to_owned(),
+            label: noted_in(&acquire.metadata, LABEL_KEY).map(str::to_owned),
             grace_ms: acquire.grace.ms(),
             grace_until: None,
             is_in_failover: false,
@@ -111,7 +112,7 @@ impl Grace {
 
     fn detached_as_closed(&mut self, lease_id: LeaseId, now: LeaseTime) -> Result<(), String> {
         let Some(waiter) = self.waiters.get_mut(&lease_id) else { return Ok(()) };
-        if !self.closed.contains(&waiter.label) {
+        if waiter.label.as_ref().is_some_and(|label| !self.closed.contains(label)) {
             return Err(format!(
                 "{waiter:?} has closed no connection, but is detached as if it had"
             ));

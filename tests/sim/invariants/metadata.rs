@@ -1,10 +1,11 @@
-//! Every grant carries the metadata of its request, in events, responses and reads.
+//! Every grant carries the metadata of its request, in events, responses and reads. This holds
+//! only for `clients`, whose requests have their label as their owner and in their metadata.
 
 use oarlock_core::outcome::Grant;
 
 use super::{ClientResponse, Entry, Invariant, LABEL_KEY, Observation, noted};
 
-pub(super) struct Metadata;
+pub(crate) struct Metadata;
 
 fn check(grant: &Grant, label: &str) -> Result<(), String> {
     match noted(grant, LABEL_KEY) {

@@ -17,7 +17,7 @@ mod grace;
 mod handover;
 pub(crate) mod joins;
 mod lease_validity;
-mod metadata;
+pub(crate) mod metadata;
 mod named;
 mod overrides;
 mod reads;
@@ -30,10 +30,12 @@ mod votes;
 mod watch;
 
 pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
-use oarlock_core::command::{Command, Operation};
+use oarlock_core::command::{Command, Mutation, NewTtl, Operation};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId, Token};
-use oarlock_core::outcome::{EndReason, FailedLease, Grant, LeaseEnd, Outcome, ValueInfo};
+use oarlock_core::outcome::{
+    EndReason, FailedLease, Grant, LeaseEnd, Outcome, TxnOpResult, ValueInfo,
+};
 use oarlock_core::query::LockView;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::rpc::messages::RpcRequest;
@@ -70,6 +72,27 @@ impl<'a> Entry<'a> {
         })
     }
 
+    /// Returns the writes of transactions that have continued a grant. No event describes them.
+    pub(crate) fn key_writes(&self) -> Vec<KeyWrite> {
+        let mut writes = Vec::new();
+        for (at, operation, outcome) in self.operations() {
+            let (Operation::Transact(txn), Outcome::Transacted(results)) = (operation, outcome)
+            else {
+                continue;
+            };
+            for (op, result) in txn.ops.iter().zip(results) {
+                let TxnOpResult::Continued(token) = *result else { continue };
+                let ttl = match &op.mutation {
+                    Mutation::Put(put) => put.ttl,
+                    Mutation::Write { ttl, .. } => *ttl,
+                    Mutation::Nothing | Mutation::Release => continue,
+                };
+                writes.push(KeyWrite { at, token, ttl });
+            }
+        }
+        writes
+    }
+
     /// Returns the leases that the entry has kept after a failure, or found kept.
     pub(crate) fn kept(&self) -> impl Iterator<Item = &'a Grant> {
         let results = self.outcomes.iter().flat_map(|outcome| match outcome {
@@ -99,6 +122,13 @@ impl<'a> Entry<'a> {
         let expired = |how| matches!(how, EndReason::Expired | EndReason::SessionExpired);
         self.ends().filter(move |ended| ended.token.is_some() && expired(ended.end_reason))
     }
+}
+
+/// A change of the payload or the TTL of a grant, as Redis clients make it.
+pub(crate) struct KeyWrite {
+    pub(crate) at: LeaseTime,
+    pub(crate) token: Token,
+    pub(crate) ttl: NewTtl,
 }
 
 /// A client's observation, with the simulated times of request and response.
@@ -305,10 +335,6 @@ pub(crate) trait Invariant: Send {
 }
 
 /// Returns the invariants that hold for any workload.
-pub(crate) fn of_replication() -> Vec<Box<dyn Invariant>> {
-    vec![Box::new(votes::Votes::default())]
-}
-
 pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(tokens::Tokens::default()),
@@ -320,7 +346,6 @@ pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
         Box::new(lease_validity::LeaseValidity::default()),
         Box::new(reads::Reads::default()),
         Box::new(rejections::Rejections::default()),
-        Box::new(metadata::Metadata),
         Box::new(votes::Votes::default()),
         Box::new(forced::Forced::new(coverage.clone())),
         Box::new(handover::HandOver::new(coverage.clone())),

@@ -121,7 +121,6 @@ impl Users {
         mut random: Random,
     ) -> Self {
         let common = &cluster.common;
-        lock(&common.oracle).check_only_replication();
         let env = UserEnv {
             now: cluster.now.clone(),
             net: common.net.clone(),
