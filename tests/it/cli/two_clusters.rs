@@ -110,12 +110,11 @@ fn second_cluster_among_endpoints_or_behind_load_balancer_fails_status_and_docto
     let (production, staging) = (Cluster::single(), Cluster::single());
     let ids = [cluster_id(&production), cluster_id(&staging)];
     let listed = format!("{},{}", production.api(1), staging.api(1));
-    let balanced = |is_older| {
-        let mut backends = vec![backend(&production, is_older); 3];
-        backends.push(backend(&staging, is_older));
-        balance("127.0.0.1:0", backends)
-    };
-    for endpoints in [&listed, &balanced(false), &balanced(true)] {
+    let mut backends = vec![backend(&production, false); 3];
+    backends.push(backend(&staging, false));
+    let balanced = balance("127.0.0.1:0", backends);
+    let older = balance("127.0.0.1:0", vec![backend(&staging, true)]);
+    for endpoints in [&listed, &balanced, &format!("{},{older}", production.api(1))] {
         expect_mixup(|| oarlock(&[("OARLOCK_ENDPOINTS", endpoints)]), &ids);
     }
 
@@ -123,7 +122,7 @@ fn second_cluster_among_endpoints_or_behind_load_balancer_fails_status_and_docto
     let [token, _] = [&production, &staging].map(|cluster| {
         cluster.retry_request("POST", "/v1/tokens/init", r#"{"name":"admin"}"#).text("access_token")
     });
-    for endpoints in [&listed, &balanced(false)] {
+    for endpoints in [&listed, &balanced] {
         let variables = [("OARLOCK_ENDPOINTS", &**endpoints), ("OARLOCK_ACCESS_TOKEN", &token)];
         expect_mixup(|| oarlock(&variables), &ids);
     }
@@ -136,7 +135,7 @@ fn second_cluster_among_addresses_of_a_name_fails_status_and_doctor() {
     let (production, staging) = (Cluster::single(), Cluster::single());
     let port = free_ports(1)[0];
     balance(&format!("127.0.0.1:{port}"), vec![backend(&production, false)]);
-    balance(&format!("127.0.0.2:{port}"), vec![backend(&staging, true)]);
+    balance(&format!("127.0.0.2:{port}"), vec![backend(&staging, false)]);
     let hosts = production.dir.path().join("hosts");
     fs::write(&hosts, "127.0.0.1 locks.test\n127.0.0.2 locks.test\n").expect("the file is written");
 

@@ -3,8 +3,9 @@
 //! A client keeps to the cluster that it reaches first, so it hides a second one. The survey
 //! therefore uses no client. It samples the cluster ID on new connections: to each endpoint, to
 //! each address of a host name, and repeatedly, because a load balancer picks a node for each
-//! connection. A node sends its ID also without a credential. Only nodes up to 0.5.0 and those of
-//! `oarlock dev` need one, because their ID is only in the body of `GET /v1/cluster`.
+//! connection. The samples go to `/livez` without a credential, so they use no quota and leave no
+//! line in the audit log. Nodes up to 0.5.0 and those of `oarlock dev` send no ID there. Theirs is
+//! known only from the one status request to each endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +16,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use oarlock_client::wire::{CLUSTER_HEADER, Cluster, Problem};
@@ -24,7 +26,7 @@ use oarlock_tls::cert_store::authority;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use crate::cli::cluster::diagnosis::{NODE_DEADLINE, ProbeError};
+use crate::cli::cluster::diagnosis::NODE_DEADLINE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::probe;
 
@@ -33,8 +35,8 @@ use crate::cli::cluster::probe;
 const SAMPLES: usize = 16;
 /// Number of those connections that are open at the same time.
 const CONCURRENT_SAMPLES: usize = 4;
-/// Maximum size of a response body. A status has a few kilobytes.
-const BODY_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of a response body. A rejection has a few hundred bytes.
+const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// The clusters to which the endpoints lead.
 #[derive(Debug, Default)]
@@ -54,27 +56,12 @@ pub(super) struct Mixup {
 }
 
 impl ClusterSurvey {
-    /// Surveys the endpoints. `statuses` has the result of the status request to each of them, and
-    /// possibly to other members.
-    pub(super) async fn take<'a>(
-        globals: &GlobalArgs,
-        statuses: impl Iterator<Item = (&'a str, Result<&'a Cluster, &'a ProbeError>)>,
-    ) -> Self {
+    /// Samples the endpoints.
+    pub(super) async fn take(globals: &GlobalArgs) -> Self {
         let expected_id = globals.client().cluster_id();
         let mut survey = Self { expected_id, ..Self::default() };
 
-        let mut endpoints = globals.addresses();
-        for (address, status) in statuses {
-            match status {
-                Ok(status) => survey.record(status.cluster_id.clone(), address),
-                // Do not wait for a silent endpoint again. To a client that expects an ID, however,
-                // another cluster looks like one.
-                Err(ProbeError::Unresponsive(_)) if expected_id.is_some() => {}
-                Err(error) if error.is_unresponsive() => endpoints.retain(|it| it != address),
-                Err(_) => {}
-            }
-        }
-
+        let endpoints = globals.addresses();
         let routes = join_all(endpoints.iter().map(|endpoint| routes_to(globals, endpoint))).await;
         let routes: Vec<Route> = routes.into_iter().flatten().collect();
         let samples = join_all(routes.iter().map(|route| route.samples(globals, expected_id)));
@@ -92,6 +79,11 @@ impl ClusterSurvey {
             }
         }
         survey
+    }
+
+    /// Adds the ID in the status that the node at this address has returned.
+    pub(super) fn add_status(&mut self, address: &str, status: &Cluster) {
+        self.record(status.cluster_id.clone(), address);
     }
 
     fn record(&mut self, cluster_id: Option<String>, address: &str) {
@@ -144,11 +136,14 @@ struct Route {
 }
 
 async fn routes_to(globals: &GlobalArgs, endpoint: &str) -> Vec<Route> {
+    // The status request waits as long for the lookup, and reports its failure.
+    if globals.resolve(endpoint, globals.timeout().max(NODE_DEADLINE)).await.is_err() {
+        return Vec::new();
+    }
     let Some(endpoint) = Endpoint::parse(endpoint) else { return Vec::new() };
     let mut addresses = vec![None];
 
-    // A proxy or a gateway must not be bypassed. The status request has already waited for the
-    // lookup.
+    // A proxy or a gateway must not be bypassed.
     if globals.is_direct()
         && let Ok(resolved) = oarlock_client::resolve(endpoint.address(), Duration::ZERO).await
         && resolved.len() > 1
@@ -178,77 +173,56 @@ impl Route {
     /// Returns `None` after any failure, which the status request reports if it matters.
     async fn sample(&self, globals: &GlobalArgs, expected_id: Option<ClusterId>) -> Option<Sample> {
         let identity = globals.client_options().identity;
-        let (stream, is_trusted) = self.connect(globals, &identity).await?;
+        let stream = self.connect(globals, &identity).await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         // The task ends when `sender` is dropped.
         tokio::spawn(connection);
 
-        let request = |path: &str, has_credential: bool| {
-            let target = identity.target_prefix(&self.endpoint) + path;
-            let mut request = Request::get(target);
-            for (name, value) in identity.headers(&self.endpoint) {
-                if name != CLUSTER_HEADER && (has_credential || name != "authorization") {
-                    request = request.header(name, value);
-                }
+        let mut request = Request::get(identity.target_prefix(&self.endpoint) + "/livez");
+        for (name, value) in identity.headers(&self.endpoint) {
+            if name != "authorization" {
+                request = request.header(name, value);
             }
-            if let Some(id) = expected_id {
-                request = request.header(CLUSTER_HEADER, id.to_string());
-            }
-            request.body(Empty::new()).ok()
-        };
-
-        // A public route uses no quota, and leaves no denied request in the audit log.
-        let sample = Sample::of(&send(&mut sender, request("/livez", false)?).await?);
-        if sample.cluster_id.is_some() || sample.is_rejected {
-            return Some(sample);
         }
-        Some(Sample::of(&send(&mut sender, request("/v1/cluster", is_trusted)?).await?))
+        if let Some(id) = expected_id {
+            request = request.header(CLUSTER_HEADER, id.to_string());
+        }
+
+        let response = sender.send_request(request.body(Empty::<Bytes>::new()).ok()?).await.ok()?;
+        Sample::of(response).await
     }
 
-    /// Opens a connection, and returns whether the caller's token may be sent on it.
     async fn connect(
         &self,
         globals: &GlobalArgs,
         identity: &Identity,
-    ) -> Option<(Box<dyn ByteStream>, bool)> {
+    ) -> Option<Box<dyn ByteStream>> {
         let target = match self.address {
             None => self.endpoint.to_string(),
             Some(address) if !globals.uses_tls() => address.to_string(),
             // The certificate is for the name, and a client cannot select one of its addresses.
             Some(address) => {
                 let roots = globals.ca_pem().and_then(|ca| authority(Path::new("--ca"), &ca).ok());
-                let is_verified = roots.is_some();
                 let stream = TcpStream::connect(address).await.ok()?;
                 let stream = probe::handshake(stream, self.endpoint.address(), roots).await.ok()?;
-                return Some((Box::new(stream), is_verified));
+                return Some(Box::new(stream));
             }
         };
-        Some((Box::new(identity.connect(&target).await.ok()?), true))
+        Some(Box::new(identity.connect(&target).await.ok()?))
     }
 }
 
-async fn send(
-    sender: &mut SendRequest<Empty<Bytes>>,
-    request: Request<Empty<Bytes>>,
-) -> Option<Response<Bytes>> {
-    sender.ready().await.ok()?;
-    let (head, body) = sender.send_request(request).await.ok()?.into_parts();
-    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.ok()?;
-    Some(Response::from_parts(head, body.to_bytes()))
-}
-
 impl Sample {
-    fn of(response: &Response<Bytes>) -> Self {
-        let header = response.headers().get(CLUSTER_HEADER).and_then(|id| id.to_str().ok());
-        let status = serde_json::from_slice::<Cluster>(response.body()).ok();
-        let id = header.or(status.as_ref().and_then(|status| status.cluster_id.as_deref()));
-
+    async fn of(response: Response<Incoming>) -> Option<Self> {
         // Parsing keeps arbitrary text of another server from the terminal.
-        let cluster_id = id.and_then(|id| id.parse::<ClusterId>().ok());
-        let problem = serde_json::from_slice::<Problem>(response.body());
-        Self {
+        let header = response.headers().get(CLUSTER_HEADER).and_then(|id| id.to_str().ok());
+        let cluster_id = header.and_then(|id| id.parse::<ClusterId>().ok());
+
+        let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await.ok()?;
+        let problem = serde_json::from_slice::<Problem>(&body.to_bytes());
+        Some(Self {
             cluster_id: cluster_id.map(|id| id.to_string()),
             is_rejected: problem.is_ok_and(|problem| problem.kind == "wrong-cluster"),
-        }
+        })
     }
 }

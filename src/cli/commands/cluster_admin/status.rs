@@ -24,8 +24,8 @@ use crate::cli::{CliError, note};
 /// Show the cluster's ID, leader, members and alarms
 ///
 /// The exit code is 0 if the cluster grants locks, 1 if an alarm blocks all grants, and 3 if there
-/// is no leader with a quorum. It is 2 if the endpoints lead to multiple clusters, or to another
-/// one than that in `OARLOCK_CLUSTER`.
+/// is no leader with a quorum. It is 2 if the endpoints lead to multiple clusters, or to one that
+/// rejects the ID in `OARLOCK_CLUSTER`.
 ///
 /// Example: oarlock status --config /etc/oarlock/oarlock.toml --token-file admin.txt
 #[derive(Debug, Args)]
@@ -90,8 +90,9 @@ impl Status {
 pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     // A view is the cluster's status according to one node. Silent members are those that are no
     // endpoints, and that a responding node cannot reach.
-    let (views, failures) = query_endpoints(globals).await;
-    check_one_cluster(globals, &views, &failures).await?;
+    let ((views, failures), survey) =
+        tokio::join!(query_endpoints(globals), ClusterSurvey::take(globals));
+    check_one_cluster(survey, &views)?;
     let silent = silent_members(globals, &views, &failures).await;
 
     let clusters = views.iter().map(|(_, view)| view.clone()).collect();
@@ -140,14 +141,14 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
 
 /// Fails if the endpoints lead to the wrong cluster, or to multiple ones. The status of any of them
 /// would be misleading.
-async fn check_one_cluster(
-    globals: &GlobalArgs,
+fn check_one_cluster(
+    mut survey: ClusterSurvey,
     views: &[(String, Cluster)],
-    failures: &[(String, ProbeError)],
 ) -> Result<(), CliError> {
-    let views = views.iter().map(|(address, view)| (address.as_str(), Ok(view)));
-    let failures = failures.iter().map(|(address, error)| (address.as_str(), Err(error)));
-    match ClusterSurvey::take(globals, views.chain(failures)).await.mixup() {
+    for (address, view) in views {
+        survey.add_status(address, view);
+    }
+    match survey.mixup() {
         Some(Mixup { found, advice }) => {
             Err(CliError::usage(format!("the endpoints lead to {found}\n  {advice}")))
         }

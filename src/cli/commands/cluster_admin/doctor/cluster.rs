@@ -35,9 +35,12 @@ const DIVERGED_METRIC: &str = "oarlock_members_different";
 
 /// Queries the nodes of a running cluster, and checks what they report.
 pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
-    let reports = reports::fetch(globals).await;
-    let statuses = reports.iter().map(|report| (report.address.as_str(), report.cluster.as_ref()));
-    let survey = ClusterSurvey::take(globals, statuses).await;
+    let (reports, mut survey) = tokio::join!(reports::fetch(globals), ClusterSurvey::take(globals));
+    for report in &reports {
+        if let Ok(status) = &report.cluster {
+            survey.add_status(&report.address, status);
+        }
+    }
 
     // The other checks need the status of at least one node. A mixup can be why there is none.
     let mut checks = vec![reachable(&reports).named("reachable")];
