@@ -14,7 +14,8 @@ use super::wire::error::ApiError;
 use super::wire::problems;
 
 /// The result of checking the cluster IDs of a request.
-pub(super) struct ClusterCheck {
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ClusterCheck {
     relation: ClusterRelation,
     /// The presented ID, unless it is this cluster's.
     other_id: String,
@@ -76,20 +77,6 @@ impl ClusterCheck {
         if self.relation == ClusterRelation::Ancestor {
             let ancestor_id = HeaderValue::try_from(self.other_id.to_ascii_lowercase());
             headers.extend(ancestor_id.map(|value| (RESTORED_FROM_HEADER, value)));
-        }
-    }
-}
-
-/// Whether a request presents no ID or exactly this cluster's, and so needs no [`ClusterCheck`].
-pub(super) fn is_own_or_absent(app: &App, presented: Option<&str>) -> bool {
-    presented.is_none_or(|id| id == app.service.cluster_id())
-}
-
-/// Appends the header line with the cluster's ID to a response that is written without hyper.
-pub(super) fn write_header(app: &App, output: &mut Vec<u8>) {
-    if let Some(id) = app.announced_cluster_id() {
-        for part in ["oarlock-cluster: ", id, "\r\n"] {
-            output.extend_from_slice(part.as_bytes());
         }
     }
 }

@@ -29,7 +29,7 @@ use super::fast_parser::RawRequest;
 use super::upgrade::Upgrade;
 use crate::http::app::App;
 use crate::http::auth;
-use crate::http::cluster_id::{self, is_own_or_absent};
+use crate::http::cluster_id::ClusterCheck;
 use crate::http::handlers::acquire_ids;
 use crate::http::handlers::fast_dispatch::{self, FastPathRequest, FastPathTarget};
 use crate::http::wire::error::ApiError;
@@ -47,6 +47,7 @@ pub(crate) enum NextMode {
     Multiplexed {
         /// The default for requests without an `Authorization` header.
         authorization: Option<String>,
+        cluster_check: ClusterCheck,
     },
     /// hyper serves the rest of the connection.
     Hyper,
@@ -84,8 +85,9 @@ impl FastPath<'_> {
 
             // Another mode takes over the connection, with the input that has been read. Only hyper
             // responds to the ID of another cluster.
+            let own_id = self.app.service.cluster_id();
             let request = RawRequest::read(&input)
-                .filter(|request| is_own_or_absent(self.app, request.cluster_id));
+                .filter(|request| request.cluster_id.is_none_or(|id| id == own_id));
             let Some(request) = request else {
                 return Ok(self.leave(&mut input));
             };
@@ -126,16 +128,16 @@ impl FastPath<'_> {
     /// Selects the next mode for input that does not start with a fast path request, and puts the
     /// bytes that this mode must read back into the stream.
     fn leave(&mut self, input: &mut Vec<u8>) -> NextMode {
-        let (consumed_bytes, next_mode) = match Upgrade::read(input) {
-            Some(Upgrade { length, authorization, cluster_id })
-                if is_own_or_absent(self.app, cluster_id.as_deref()) =>
-            {
-                (length, NextMode::Multiplexed { authorization })
+        if let Some(Upgrade { length, authorization, cluster_id }) = Upgrade::read(input) {
+            let cluster_check =
+                ClusterCheck::of(self.app, cluster_id.as_deref().map(str::as_bytes));
+            if cluster_check.rejection(self.app).is_none() {
+                self.stream.put_back(input.split_off(length));
+                return NextMode::Multiplexed { authorization, cluster_check };
             }
-            Some(_) | None => (0, NextMode::Hyper),
-        };
-        self.stream.put_back(input.split_off(consumed_bytes));
-        next_mode
+        }
+        self.stream.put_back(input.split_off(0));
+        NextMode::Hyper
     }
 
     /// Reads the first bytes of the next request. Returns 0 at EOF, or if the connection is closing
@@ -193,9 +195,7 @@ pub(crate) async fn write_error(
     let _ = write!(output, "HTTP/1.1 {}\r\n", head.status);
     // `write_rest` writes the `Connection` header, so skip it here.
     for (name, value) in head.headers.iter().filter(|(name, _)| **name != CONNECTION) {
-        for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
-            output.extend_from_slice(part);
-        }
+        write_header(name.as_str(), value.as_bytes(), output);
     }
 
     // An error has a `Connection` header only if it closes the connection.
@@ -208,7 +208,9 @@ pub(crate) async fn write_error(
 
 /// Appends the headers that all responses have, and the body.
 fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
-    cluster_id::write_header(app, output);
+    if let Some(id) = app.announced_cluster_id() {
+        write_header("oarlock-cluster", id.as_bytes(), output);
+    }
     if let Some(id) = app.service.leadership().leader_id {
         write_number_header("oarlock-leader", id, output);
     }
@@ -221,8 +223,12 @@ fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
 }
 
 pub(crate) fn write_number_header(name: &str, number: impl itoa::Integer, output: &mut Vec<u8>) {
-    for part in [name, ": ", itoa::Buffer::new().format(number), "\r\n"] {
-        output.extend_from_slice(part.as_bytes());
+    write_header(name, itoa::Buffer::new().format(number).as_bytes(), output);
+}
+
+pub(crate) fn write_header(name: &str, value: &[u8], output: &mut Vec<u8>) {
+    for part in [name.as_bytes(), b": ", value, b"\r\n"] {
+        output.extend_from_slice(part);
     }
 }
 

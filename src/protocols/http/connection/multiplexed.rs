@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::http::HeaderMap;
 use bytes::BytesMut;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -37,9 +38,9 @@ use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 
 use super::fast_parser::{FastPathMiss, OwnedRequest};
-use super::fast_path::{handle_request, send, write_error, write_number_header};
+use super::fast_path::{handle_request, send, write_error, write_header, write_number_header};
 use crate::http::app::App;
-use crate::http::cluster_id::{self, ClusterCheck};
+use crate::http::cluster_id::ClusterCheck;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::json_response::JsonResponse;
 use crate::net::protocol::Peer;
@@ -74,7 +75,6 @@ pub(crate) async fn serve(
     closing: &AtomicBool,
     authorization: Option<&str>,
 ) -> io::Result<()> {
-    send(stream, &upgrade_response(app)).await?;
     let mut input = Input::default();
     let mut output = Vec::new();
     let batch = Arc::<CommandBatch>::default();
@@ -158,9 +158,14 @@ pub(crate) async fn serve(
 }
 
 /// Returns the 101 response. Its cluster ID stands for all later responses of the connection.
-fn upgrade_response(app: &App) -> Vec<u8> {
+pub(crate) fn upgrade_response(app: &App, cluster_check: &ClusterCheck) -> Vec<u8> {
+    let mut headers = HeaderMap::new();
+    cluster_check.add_headers(app, &mut headers);
+
     let mut response = UPGRADE_HEAD.to_vec();
-    cluster_id::write_header(app, &mut response);
+    for (name, value) in &headers {
+        write_header(name.as_str(), value.as_bytes(), &mut response);
+    }
     response.extend_from_slice(b"\r\n");
     response
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::future::BoxFuture;
 use oarlock_service::access::caller::Caller;
 
-use super::fast_path::{FastPath, NextMode};
+use super::fast_path::{FastPath, NextMode, send};
 use super::{http2_path, hyper_path, multiplexed};
 use crate::http::app::App;
 use crate::http::routes::Api;
@@ -25,7 +25,8 @@ async fn serve_fast_path(
     closing: &AtomicBool,
 ) -> io::Result<NextMode> {
     match (FastPath { app, peer, stream, closing }).serve().await? {
-        NextMode::Multiplexed { authorization } => {
+        NextMode::Multiplexed { authorization, cluster_check } => {
+            send(stream, &multiplexed::upgrade_response(app, &cluster_check)).await?;
             // Boxed to keep this future small: most connections are never upgraded.
             let serving = multiplexed::serve(app, peer, stream, closing, authorization.as_deref());
             Box::pin(serving).await.map(|()| NextMode::Closed)

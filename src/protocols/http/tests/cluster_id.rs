@@ -149,9 +149,12 @@ async fn fast_path_sends_cluster_id_and_rejects_foreign_one() {
 #[tokio::test]
 async fn multiplexed_connection_sends_cluster_id_and_rejects_foreign_one() {
     let server = start_server(Limits::default()).await;
-    give_state(&server.node).await;
-    let head = upgrade_with(&mut server.connect().await, &raw_upgrade_for(OWN)).await;
-    assert!(head.contains(&format!("\r\noarlock-cluster: {OWN}\r\n")), "{head}");
+    server.node.solo.restore_with(|machine| record_replaced_cluster(machine, 0xab));
+    for id in [OWN, ANCESTOR, ""] {
+        let head = upgrade_with(&mut server.connect().await, &raw_upgrade_for(id)).await;
+        assert!(head.contains(&format!("\r\noarlock-cluster: {OWN}\r\n")), "{head}");
+        assert_eq!(head.contains(&format!("oarlock-restored-from: {ANCESTOR}")), id == ANCESTOR);
+    }
 
     let mut stream = server.connect().await;
     upgrade(&mut stream).await;
