@@ -48,9 +48,10 @@ pub async fn check_stopped(
     }
     Err(NodeRejectedError(format!(
         "the source cluster of this restore, {:032x}, is still running at {}, and both clusters \
-         would grant the same locks. Stop its nodes, and then start this node again; the restored \
-         state is kept. To test a backup instead, empty the data directories of the new nodes, and \
-         restore with --drill",
+         would grant the same locks. The restored state is kept, and this node starts once those \
+         nodes are stopped, but it lacks every lock and freeze since the backup. To keep them, stop \
+         those nodes, empty the data directories of the new ones, and restore with --from-node. To \
+         test a backup, restore it into empty directories with --drill",
         source.cluster_id,
         running_at.join(", ")
     )))
