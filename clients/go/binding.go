@@ -83,16 +83,16 @@ func (b *bindings) close() {
 	b.latest.end(&clientError{ErrClosed, "the client was closed"})
 }
 
-// changeCluster ends the binding, and starts one for the other cluster. It returns false if the
+// changeCluster ends the binding, and starts one with nextID. It returns false if the
 // binding has already ended, or has followed a restore since the mismatch.
-func (b *binding) changeCluster(mismatch clusterMismatch) bool {
+func (b *binding) changeCluster(mismatch clusterMismatch, nextID string) bool {
 	b.owner.mutex.Lock()
 	defer b.owner.mutex.Unlock()
 	if b.endReason() != nil || b.id != mismatch.own {
 		return false
 	}
 	b.end(mismatch.changeReason())
-	b.owner.start(mismatch.other)
+	b.owner.start(nextID)
 	// The rejections came from the nodes of the new cluster.
 	b.owner.latest.hasReachedNode.Store(true)
 	return true

@@ -107,12 +107,20 @@ func (c *clusterCall) changeClusterIfReplaced(attempts []*attempt) {
 		return
 	}
 	mismatch := c.streak.mismatch
-	if c.nodes.settings.cluster != "" {
+	namedID := c.nodes.settings.cluster
+	// A client with a named cluster only returns to that ID, if it has followed a restore. Another
+	// restore of the same backup accepts the named ID, but not that of the first restore.
+	nextID := mismatch.other
+	if namedID != "" {
+		nextID = namedID
+	}
+
+	if namedID != "" && namedID == mismatch.own {
 		c.fixedClusterError = errorf(ErrUnreachable,
 			"%v; check the endpoints, and Cluster or OARLOCK_CLUSTER", mismatch.changeReason())
-	} else if c.binding.changeCluster(mismatch) {
-		c.nodes.warn("%v; all locks, waits and watches have ended, and later calls use the new cluster",
-			mismatch.changeReason())
+	} else if c.binding.changeCluster(mismatch, nextID) {
+		c.nodes.warn("%v; all locks, waits and watches have ended, and later calls use %s",
+			mismatch.changeReason(), clusterName(nextID))
 	}
 }
 

@@ -131,7 +131,7 @@ func TestClusterChangeEndsEverythingThatBeganBeforeIt(t *testing.T) {
 	}
 	eventually(t, "both acquires wait", func() bool { return waiters() == 2 && len(node.requests("POST", "/b")) >= 2 })
 
-	client.nodes.bindings.current().changeCluster(clusterMismatch{ownID, otherID})
+	client.nodes.bindings.current().changeCluster(clusterMismatch{ownID, otherID}, otherID)
 
 	wants(t, lock.Err(), ErrLost, changeReason)
 	<-lock.Context().Done()

@@ -98,7 +98,7 @@ impl Client {
     /// No other cluster executes the client's requests, unless it was restored from this one. If
     /// another cluster responds at all endpoints for a call's whole timeout, that call fails (see
     /// [`ClientError::is_cluster_replaced`]), and all locks, waits and watches end. Later calls use
-    /// the new cluster, unless the identity names one.
+    /// the new cluster, unless it rejects the ID that the identity names.
     ///
     /// [`Identity::with_cluster`]: crate::Identity::with_cluster
     /// [`ClientError::is_cluster_replaced`]: crate::ClientError::is_cluster_replaced

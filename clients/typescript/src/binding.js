@@ -19,17 +19,18 @@ class ClusterBinding {
   #listeners = new Set();
   /** @type {ClusterBinding | undefined} */
   #successor;
+  /** @type {string | undefined} */
+  #namedId;
 
   /** Why the binding has ended; empty until then. */
   endReason = "";
   /** Whether a node of this cluster has responded. Not all nodes send an ID, so the body decides. */
   hasReachedNode = false;
 
-  /** @param {string} [id] The ID that the user has specified. Such a binding never ends. */
+  /** @param {string} [id] The ID that the user has specified. */
   constructor(id) {
     this.id = id;
-    /** @readonly */
-    this.isPinned = id !== undefined;
+    this.#namedId = id;
   }
 
   /**
@@ -48,18 +49,21 @@ class ClusterBinding {
   }
 
   /**
-   * Ends the binding, unless it is pinned, because all endpoints belong to another cluster. Returns
-   * the reason in either case.
+   * Ends the binding because all endpoints belong to another cluster, and returns the reason.
+   *
+   * A client with a named cluster only returns to that ID, if it has followed a restore. Another
+   * restore of the same backup accepts the named ID, but not that of the first restore.
    * @param {string | undefined} otherId
    */
   changeTo(otherId) {
     const reason = `the endpoints now belong to ${describe(otherId)}, not to ${describe(this.id)}`;
-    if (this.isPinned || this.#successor !== undefined) {
+    const nextId = this.#namedId ?? otherId;
+    if (nextId === this.id || this.#successor !== undefined) {
       return reason;
     }
 
-    const successor = new ClusterBinding();
-    successor.id = otherId;
+    const successor = new ClusterBinding(this.#namedId);
+    successor.id = nextId;
     successor.hasReachedNode = true;
     this.#successor = successor;
     this.endReason = reason;

@@ -25,6 +25,8 @@ const WRONG_CLUSTER: &str =
 enum Listener {
     /// A node of this cluster. It responds to a stream's request with a stream that stays silent.
     Node(&'static str),
+    /// A node of this cluster, which was restored from a backup of [`OWN`].
+    Restored(&'static str),
     /// A node of `oarlock dev`, which sends no ID and rejects every other.
     Dev,
     /// A node of this cluster behind a proxy that drops the ID from requests.
@@ -89,7 +91,13 @@ impl Network {
     fn respond(&self, port: u16, head: &str) -> Option<String> {
         let presented = head.lines().find_map(|line| line.strip_prefix("oarlock-cluster: "));
         let (cluster, is_accepted) = match self.listener(port) {
-            Listener::Node(id) => (id, presented.is_none_or(|presented| presented == id)),
+            Listener::Restored(id) if presented == Some(OWN) => {
+                let headers = format!("oarlock-cluster: {id}\r\noarlock-restored-from: {OWN}\r\n");
+                return Some(response(200, &headers, RELEASED));
+            }
+            Listener::Node(id) | Listener::Restored(id) => {
+                (id, presented.is_none_or(|presented| presented == id))
+            }
             Listener::Stripped(id) => (id, true),
             Listener::Dev => ("", presented.is_none()),
             Listener::Gateway(status, body) => {
@@ -214,6 +222,18 @@ async fn client_with_named_cluster_never_changes() {
 
     network.set(&[Listener::Node(OWN)]);
     call(&client).await.expect("the named cluster is back");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_with_named_cluster_recovers_after_second_restore() {
+    let network = Network::default();
+    network.set(&[Listener::Restored(OTHER)]);
+    let client = network.client(Identity::default().with_cluster(OWN.parse().expect("an ID")));
+    call(&client).await.expect("the first restore accepts the named ID");
+
+    network.set(&[Listener::Restored("cccccccccccccccccccccccccccccccc")]);
+    assert!(call(&client).await.expect_err("the restores are unrelated").is_cluster_replaced());
+    call(&client).await.expect("the second restore accepts the named ID");
 }
 
 #[tokio::test(start_paused = true)]

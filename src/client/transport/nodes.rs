@@ -24,6 +24,7 @@ use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
 use crate::transport::multiplex::MultiplexedConnection;
 use crate::transport::quorum_hint::QuorumHint;
+use crate::wire::ClusterId;
 
 /// Maximum number of pooled idle connections.
 const IDLE_MAX: usize = 32;
@@ -100,8 +101,8 @@ struct NodesState {
 /// The endpoints of a cluster. A node is identified by the index of its endpoint.
 pub(crate) struct Nodes {
     endpoints: Vec<Node>,
-    /// Whether the user has named the cluster, so that the client never changes to another.
-    is_cluster_named: bool,
+    /// The cluster that the user has named. The client changes to no other ID.
+    named_cluster: Option<ClusterId>,
     pub(crate) request_budget: RequestBudget,
     pub(crate) credentials: Credentials,
     pub(crate) quorum_hint: QuorumHint,
@@ -136,7 +137,7 @@ impl Nodes {
 
         Self {
             endpoints,
-            is_cluster_named: named_cluster.is_some(),
+            named_cluster,
             request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
             // Collects evidence of a lost quorum, which error messages then mention.
@@ -171,7 +172,10 @@ impl Nodes {
     }
 
     /// Ends everything that belongs to `binding`, and lets later calls use the cluster that has
-    /// replaced it, unless the user has named the cluster. Returns the reason for the failed call.
+    /// replaced it. Returns the reason for the failed call.
+    ///
+    /// A client with a named cluster only returns to that ID, if it has followed a restore. Another
+    /// restore of the same backup accepts the named ID, but not that of the first restore.
     pub(super) fn change_cluster(
         &self,
         binding: &Arc<ClusterBinding>,
@@ -181,9 +185,10 @@ impl Nodes {
         let reason = format!("{CLUSTER_REPLACED}{name}, not to cluster {own_id}");
 
         // Another call may have made the change already.
+        let next_id = self.named_cluster.or(replacement.id);
         let mut state = self.state();
-        if !self.is_cluster_named && Arc::ptr_eq(&state.binding, binding) {
-            state.binding = Arc::new(ClusterBinding::new(replacement.id));
+        if next_id != Some(own_id) && Arc::ptr_eq(&state.binding, binding) {
+            state.binding = Arc::new(ClusterBinding::new(next_id));
             binding.end(reason.clone());
             self.quorum_hint.clear();
         }

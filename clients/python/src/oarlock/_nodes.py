@@ -250,9 +250,11 @@ class Nodes:
                 yield state
         except ClusterChangedError as changed:
             call.end_reason = str(changed)
-            # A client that was given its cluster's ID fails only this call.
-            if not self.scope.end_reason and self.source.cluster_id is None:
-                self._change_cluster(call.rejections.cluster_id, call.end_reason)
+            # A client with a named cluster only returns to that ID, if it has followed a restore.
+            # Another restore of the same backup accepts it, but not the ID of the first restore.
+            next_id = self.source.cluster_id or call.rejections.cluster_id
+            if not self.scope.end_reason and next_id != self.cluster.id:
+                self._change_cluster(next_id, call.end_reason)
             call.rejections.reset()
             raise cluster_changed(call.end_reason, is_ambiguous=state.is_ambiguous) from None
         finally:

@@ -48,6 +48,22 @@ async def across_restores(context: Context) -> None:
     await expect_granted(context, client, "second")
 
 
+@scenario("OARLOCK_CLUSTER is sent again after a second restore of its cluster", PRIVATE, on_command=False)
+async def second_restore(context: Context) -> None:
+    source_id = await in_thread(context.cluster.cluster_id)
+    first, second = [await context.restore_cluster("--first-restore") for _ in range(2)]
+    proxy, endpoint = await context.proxy(first.nodes[0].port)
+    client = await context.impatient_client(endpoint, CLUSTER=source_id)
+    context.cluster = first
+    await expect_granted(context, client, "first")
+
+    reason = await change_reason(context, second)
+    proxy.redirect(second.nodes[0].port)
+    await expect_unreachable(client.lock(context.name("rejected"), options=LockOptions(LONG)), reason)
+    context.cluster = second
+    await expect_granted(context, client, "second")
+
+
 @scenario("OARLOCK_CLUSTER is invalid or empty", on_fake=False)
 async def invalid(context: Context) -> None:
     for text in ("production", "a" * 31, "g" * 32):
