@@ -405,7 +405,7 @@ impl Client {
                 Err(AttemptError::Busy((status, body))) if attempt_log.is_quota_final() => {
                     return Err(response_error(status, &body));
                 }
-                Err(error @ (AttemptError::Busy(_) | AttemptError::Foreign(..))) => {
+                Err(error @ (AttemptError::Busy(_) | AttemptError::Foreign { .. })) => {
                     attempt_log.add(node, error.to_string());
                 }
             }

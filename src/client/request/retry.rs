@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::{Method, Response};
+use hyper::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
@@ -293,7 +293,8 @@ impl Client {
         // The connection exists only after several requests were in flight at once, and it can
         // close at any time. In both cases nothing was sent. With `waits_briefly`, an acquire waits
         // for its lock on this connection, for as long as the node allows.
-        let connection = self.nodes.multiplexed_connection(node, &self.binding())?;
+        let binding = self.binding();
+        let connection = self.nodes.multiplexed_connection(node, &binding)?;
         let response = connection.send(
             &request.method,
             request.path,
@@ -307,7 +308,7 @@ impl Client {
 
         // If the response is overdue or the connection breaks, later requests use new connections.
         let stall_guard = StallGuard::new(&self.nodes, node, request.hedge_delay);
-        Some(stall_guard.watch(response).await)
+        Some(stall_guard.watch(response).await.inspect(|_| binding.record_node_response()))
     }
 
     /// Sends an idempotent request, over a pooled connection if there is one, and reads the
@@ -330,7 +331,7 @@ impl Client {
             let sending = pooled.send(request.head(), &request.body, &context.send_state);
             match stall_guard.watch(sending).await {
                 Ok(response) => return Ok((pooled, response)),
-                Err(foreign @ AttemptError::Foreign(..)) => return Err(foreign),
+                Err(foreign @ AttemptError::Foreign { .. }) => return Err(foreign),
                 // Nodes close idle connections, so this does not indicate a node failure.
                 Err(_closed) => context.send_state.record_lost(),
             }
@@ -371,12 +372,13 @@ impl Client {
         let sending = self.send_and_read_head(request, ConnectionPurpose::Responses, &context);
         let (connection, response) = self.within_budget(request, &context, sending).await?;
 
-        // Any final response shows that the node is alive. A gateway may have its own `/livez`, so a
-        // success may have any body.
-        if response.status().is_success() {
-            read_response(response).await?;
-        } else {
+        // A gateway may serve `/livez` itself, or not route it at all. Unless it is a server error
+        // or the rejection of the cluster ID, any response shows that the connection works.
+        let status = response.status();
+        if status.is_server_error() || status == StatusCode::MISDIRECTED_REQUEST {
             classify(connection.read(response, request.is_success_body).await?)?;
+        } else {
+            read_response(response).await?;
         }
         Ok(connection)
     }
@@ -439,7 +441,7 @@ impl Client {
             attempt_log.add(node, error.to_string());
 
             // The node may have received the request. That matters only for a write.
-            if matches!(error, AttemptError::Ambiguous(_)) {
+            if error.is_ambiguous() {
                 attempt_log.is_ambiguous |= request.is_write();
 
                 // The request may have been applied, and a retry would take effect again.

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use oarlock_client::wire::AcquireRequest;
 use oarlock_client::{ByteStream, Change, Client, ClientError, Identity, Options};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::io::{DuplexStream, duplex};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const OWN: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
@@ -33,6 +34,8 @@ enum Listener {
     Stripped(&'static str),
     /// Responds with this status and body, once, and is then a node of the own cluster.
     Gateway(u16, &'static str),
+    /// A node of the own cluster behind a gateway that routes only `/v1/`.
+    OnlyApi,
     Silent,
     Closed,
 }
@@ -77,18 +80,24 @@ impl Network {
         Ok(Box::new(client_end))
     }
 
-    /// Serves one request.
+    /// Serves the requests of one connection. A body counts as the start of the next head.
     async fn serve(self, port: u16, stream: DuplexStream) -> io::Result<()> {
         let mut stream = BufReader::new(stream);
         let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await? > 0 {}
-        if let Some(response) = self.respond(port, &head) {
-            stream.write_all(response.as_bytes()).await?;
+        while stream.read_line(&mut head).await? > 0 {
+            if head.ends_with("\r\n\r\n") {
+                let response = self.respond(port, &std::mem::take(&mut head));
+                stream.write_all(response.unwrap_or_default().as_bytes()).await?;
+            }
         }
-        stream.read_to_end(&mut Vec::new()).await.map(drop)
+        Ok(())
     }
 
     fn respond(&self, port: u16, head: &str) -> Option<String> {
+        // As behind most gateways, a busy client cannot multiplex its requests.
+        if head.starts_with("GET /v1/calls ") {
+            return Some(response(404, "", ""));
+        }
         let presented = head.lines().find_map(|line| line.strip_prefix("oarlock-cluster: "));
         let (cluster, is_accepted) = match self.listener(port) {
             Listener::Restored(id) if presented == Some(OWN) => {
@@ -103,6 +112,10 @@ impl Network {
             Listener::Gateway(status, body) => {
                 self.listeners.lock().expect("no panic").insert(port, Listener::Node(OWN));
                 return Some(response(status, "", body));
+            }
+            Listener::OnlyApi if head.contains(" /v1/") => (OWN, true),
+            Listener::OnlyApi => {
+                return Some("HTTP/1.1 404 X\r\ncontent-length: 0\r\n\r\n".to_owned());
             }
             Listener::Silent | Listener::Closed => return None,
         };
@@ -208,6 +221,53 @@ async fn endpoint_that_becomes_silent_prevents_change_of_cluster() {
     };
     let (result, ()) = tokio::join!(call(&client), own_node_returns_without_leader);
     assert!(!result.expect_err("no node responds").is_cluster_replaced());
+}
+
+/// Starts a call every `interval`, and returns the time until one has succeeded.
+async fn time_until_success(client: &Client, interval: Duration) -> Duration {
+    let started_at = Instant::now();
+    let mut calls = JoinSet::new();
+    while started_at.elapsed() < 10 * TIMEOUT {
+        let client = client.clone();
+        calls.spawn(async move { call(&client).await });
+        tokio::time::sleep(interval).await;
+        while let Some(result) = calls.try_join_next() {
+            if result.expect("no panic").is_ok() {
+                return started_at.elapsed();
+            }
+        }
+    }
+    panic!("no call has succeeded");
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_client_changes_cluster_but_not_before_its_timeout() {
+    let outage = TIMEOUT + Duration::from_secs(2);
+    for (own_node, interval_ms) in [(Listener::Silent, 100), (Listener::Closed, 40)] {
+        let (network, client) = client_that_finds(&[own_node]).await;
+        let cluster_is_emptied = async {
+            tokio::time::sleep(outage).await;
+            network.set(&[Listener::Node(OTHER)]);
+        };
+
+        let calls = time_until_success(&client, Duration::from_millis(interval_ms));
+        let (elapsed, ()) = tokio::join!(calls, cluster_is_emptied);
+        assert!(elapsed >= outage + TIMEOUT - Duration::from_secs(1), "{elapsed:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outcome_is_unknown_if_another_cluster_may_have_executed_the_request() {
+    let (_network, client) = client_that_finds(&[Listener::Stripped(OTHER)]).await;
+    let error = call(&client).await.expect_err("the response is not from the own cluster");
+    assert!(matches!(error, ClientError::Unknown(_)), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_does_not_route_liveness_probe_serves_sequential_request() {
+    let (network, client) = client_that_finds(&[Listener::OnlyApi]).await;
+    client.close_session("1").await.expect_err("the scripted response is that of a release");
+    assert_eq!(network.executed_by(OWN), 2);
 }
 
 #[tokio::test(start_paused = true)]

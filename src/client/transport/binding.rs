@@ -9,11 +9,13 @@
 //! its cluster (see `replacement`), it ends that binding, and creates another for later calls.
 //! Nothing that began earlier can then use the new cluster, because it never learns the new ID.
 
+use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hyper::HeaderMap;
 use tokio::sync::SetOnce;
 
+use crate::transport::replacement::RejectionStreak;
 use crate::wire::{CLUSTER_HEADER, ClusterId, RESTORED_FROM_HEADER};
 
 /// The client's attachment to one cluster, and to the clusters that are restored from it.
@@ -31,6 +33,8 @@ struct BindingState {
     has_reached_node: bool,
     /// The last response of another cluster, unless the client's own has responded since.
     last_foreign: Option<ForeignCluster>,
+    /// `None` unless another cluster has rejected the last attempt.
+    streak: Option<RejectionStreak>,
 }
 
 /// Another cluster than the client's, whose node has responded to a request.
@@ -89,8 +93,7 @@ impl ClusterBinding {
         }
 
         state.id = Some(response_id);
-        state.has_reached_node = true;
-        state.last_foreign = None;
+        state.record_node_response();
         Ok(())
     }
 
@@ -102,11 +105,25 @@ impl ClusterBinding {
         Some(state.record_foreign(None, own_id))
     }
 
-    /// Records a response of a node that sends no ID.
+    /// Records a response of a node that has no ID.
     pub(crate) fn record_node_response(&self) {
-        let mut state = self.state();
-        state.has_reached_node = true;
-        state.last_foreign = None;
+        self.state().record_node_response();
+    }
+
+    /// Adds an attempt at this endpoint and address to the streak of rejections.
+    pub(super) fn extend_streak(&self, cluster: ForeignCluster, node: usize, address: IpAddr) {
+        let streak = &mut self.state().streak;
+        streak.take_if(|streak| streak.cluster != cluster);
+        streak.get_or_insert_with(|| RejectionStreak::new(cluster)).record(node, address);
+    }
+
+    /// Records an attempt that was no rejection by another cluster.
+    pub(super) fn end_streak(&self) {
+        self.state().streak = None;
+    }
+
+    pub(super) fn streak(&self) -> Option<RejectionStreak> {
+        self.state().streak.clone()
     }
 
     /// Whether a node has ever responded, which shows that the endpoints are not simply wrong.
@@ -135,6 +152,12 @@ impl ClusterBinding {
 }
 
 impl BindingState {
+    fn record_node_response(&mut self) {
+        self.has_reached_node = true;
+        self.last_foreign = None;
+        self.streak = None;
+    }
+
     fn record_foreign(&mut self, id: Option<ClusterId>, own_id: ClusterId) -> ForeignCluster {
         *self.last_foreign.insert(ForeignCluster { id, own_id })
     }
@@ -173,6 +196,16 @@ pub(crate) mod tests {
         let binding = ClusterBinding::new(Some(id(b'a')));
         assert_eq!(binding.check(&HeaderMap::new()), Ok(()));
         assert_eq!(binding.id(), Some(id(b'a')));
+    }
+
+    #[test]
+    fn third_cluster_restarts_the_streak() {
+        let binding = ClusterBinding::new(Some(id(b'a')));
+        for digit in [b'b', b'c'] {
+            let cluster = ForeignCluster { id: Some(id(digit)), own_id: id(b'a') };
+            binding.extend_streak(cluster, 0, [127, 0, 0, 1].into());
+            assert_eq!(binding.streak().map(|streak| streak.cluster), Some(cluster));
+        }
     }
 
     #[test]

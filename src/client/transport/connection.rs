@@ -1,8 +1,8 @@
 //! A persistent HTTP/1.1 connection to one node, and the errors of a single attempt.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use hyper::http::request::Builder;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::auth::credentials::AcceptanceReport;
 use crate::auth::identity::Identity;
@@ -45,9 +45,21 @@ pub(crate) enum AttemptError {
     CertRejected(String),
     /// The node responded with status 429. Other copies of the request may still be applied.
     Busy(RawResponse),
-    /// A node of another cluster responded at this address, so the client's own has not applied
-    /// the request.
-    Foreign(ForeignCluster, IpAddr),
+    /// A node of another cluster responded at this address.
+    Foreign {
+        cluster: ForeignCluster,
+        address: IpAddr,
+        /// Whether it has rejected the client's ID. Otherwise it has executed the request, and may
+        /// be a restore of the client's cluster behind a proxy that drops a header.
+        is_rejection: bool,
+    },
+}
+
+impl AttemptError {
+    /// Whether the request may have been applied.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        matches!(self, Self::Ambiguous(_) | Self::Foreign { is_rejection: false, .. })
+    }
 }
 
 impl std::fmt::Display for AttemptError {
@@ -58,7 +70,7 @@ impl std::fmt::Display for AttemptError {
             | Self::Insecure(reason)
             | Self::CertRejected(reason) => f.write_str(reason),
             Self::Busy((status, body)) => response_error(*status, body).fmt(f),
-            Self::Foreign(cluster, _) => cluster.fmt(f),
+            Self::Foreign { cluster, .. } => cluster.fmt(f),
         }
     }
 }
@@ -78,6 +90,8 @@ pub(crate) struct SendState {
     was_sent: AtomicBool,
     was_lost: AtomicBool,
     has_new_connection: AtomicBool,
+    /// When the attempt has left the client's own queues, and begun to connect or to send.
+    active_since: OnceLock<Instant>,
 }
 
 impl SendState {
@@ -88,12 +102,19 @@ impl SendState {
 
     /// Records that the request is being sent.
     pub(crate) fn record_sent(&self) {
+        self.active_since.get_or_init(Instant::now);
         self.was_sent.store(true, Relaxed);
     }
 
     /// Records that the attempt opens a connection instead of reusing one.
     pub(crate) fn record_new_connection(&self) {
+        self.active_since.get_or_init(Instant::now);
         self.has_new_connection.store(true, Relaxed);
+    }
+
+    /// The time for which the attempt has been waiting for the network or the node.
+    pub(crate) fn time_active(&self) -> Duration {
+        self.active_since.get().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     pub(crate) fn has_new_connection(&self) -> bool {
@@ -245,7 +266,8 @@ impl HttpConnection {
         })?;
 
         if let Err(cluster) = self.binding.check(response.headers()) {
-            return Err(AttemptError::Foreign(cluster, self.peer));
+            let is_rejection = response.status() == StatusCode::MISDIRECTED_REQUEST;
+            return Err(AttemptError::Foreign { cluster, address: self.peer, is_rejection });
         }
         if is_event_stream(&response) {
             self.binding.record_node_response();
@@ -281,7 +303,7 @@ impl HttpConnection {
             && problem().is_some_and(|problem| problem.kind == "wrong-cluster")
             && let Some(cluster) = self.binding.record_anonymous_rejection()
         {
-            return Err(AttemptError::Foreign(cluster, self.peer));
+            return Err(AttemptError::Foreign { cluster, address: self.peer, is_rejection: true });
         }
 
         let is_from_node = if status.is_success() {

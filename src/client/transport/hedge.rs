@@ -44,7 +44,6 @@ use crate::transport::budget::HEDGED_ATTEMPTS_MAX;
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
 use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
-use crate::transport::replacement::RejectionStreak;
 
 /// Time without a response after which the request is also sent to the next node. A healthy node
 /// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
@@ -135,7 +134,8 @@ pub(crate) struct AttemptLog {
     copies: CopyTracker,
     /// The cluster of the request.
     binding: Arc<ClusterBinding>,
-    streak: RejectionStreak,
+    /// When the first attempt has started.
+    started_at: Option<Instant>,
 }
 
 impl Drop for AttemptLog {
@@ -155,19 +155,19 @@ impl AttemptLog {
             rate_pause: RatePause::default(),
             copies,
             binding,
-            streak: RejectionStreak::default(),
+            started_at: None,
         }
     }
 
     /// Records the failure of an attempt, which replaces any earlier failure of the same node.
     pub(crate) fn add(&mut self, node: usize, reason: String) {
-        self.streak = RejectionStreak::default();
+        self.binding.end_streak();
         self.set_reason(node, reason);
     }
 
     /// Like [`Self::add`], for the response of another cluster.
     fn add_foreign(&mut self, node: usize, address: IpAddr, cluster: ForeignCluster) {
-        self.streak.record(node, address, cluster);
+        self.binding.extend_streak(cluster, node, address);
         self.set_reason(node, cluster.to_string());
     }
 
@@ -318,6 +318,7 @@ pub(crate) async fn hedge<T, F>(
 where
     F: Future<Output = Result<T, AttemptError>>,
 {
+    attempt_log.started_at.get_or_insert_with(Instant::now);
     let mut call = HedgedCall {
         nodes,
         config,
@@ -461,24 +462,30 @@ impl<F> HedgedCall<'_, F> {
     /// Changes the client's cluster if this call shows that another has replaced it. Returns the
     /// reason for ending the call, also if another call has made the change.
     fn check_for_replacement(&self, now: Instant) -> Option<String> {
-        let AttemptLog { binding, streak, .. } = &*self.attempt_log;
+        let AttemptLog { binding, started_at, .. } = &*self.attempt_log;
         if let Some(reason) = binding.end_reason() {
             return Some(reason.to_owned());
         }
 
-        // A silent node may belong to the client's cluster.
-        let silent_after = self.config.hedge_delay * RECONNECT_AFTER_DELAYS;
-        if self.in_flight.iter().any(|attempt| now >= attempt.started_at + silent_after) {
+        // The deadline of an ordinary call is its timeout. A wait has a later one.
+        let HedgeConfig { deadline, timeout, .. } = self.config;
+        let has_lasted_timeout =
+            now >= deadline || started_at.is_some_and(|at| now.duration_since(at) >= timeout);
+        if !has_lasted_timeout || self.has_silent_attempt() {
             return None;
         }
 
-        // The streak of an ordinary call starts a moment after its timeout.
-        let mut duration = self.config.timeout;
-        if now >= self.config.deadline {
-            duration = duration.saturating_sub(self.config.hedge_delay);
+        let streak = binding.streak()?;
+        if !streak.shows_replacement(self.nodes, timeout) {
+            return None;
         }
-        let replacement = streak.replacement(self.nodes, duration)?;
-        Some(self.nodes.change_cluster(binding, replacement))
+        Some(self.nodes.change_cluster(binding, streak.cluster))
+    }
+
+    /// Whether a node has been unresponsive for long. It may belong to the client's cluster.
+    fn has_silent_attempt(&self) -> bool {
+        let silent_after = HEDGE_DELAY * RECONNECT_AFTER_DELAYS;
+        self.in_flight.iter().any(|attempt| attempt.send_state.time_active() >= silent_after)
     }
 
     /// Returns the first rejection of the client certificate, once every node was tried and none
@@ -656,13 +663,13 @@ impl<F> HedgedCall<'_, F> {
     /// Records what the error of an attempt means for the outcome and for further attempts.
     fn handle_error(&mut self, node: usize, send_state: &SendState, error: AttemptError) {
         // The node may have received the request, on this connection or on one that broke earlier.
-        if matches!(error, AttemptError::Ambiguous(_)) || send_state.was_lost() {
+        if error.is_ambiguous() || send_state.was_lost() {
             self.record_unanswered_copy();
         }
 
         let reason = error.to_string();
         match error {
-            AttemptError::Foreign(cluster, address) => {
+            AttemptError::Foreign { cluster, address, .. } => {
                 self.attempt_log.add_foreign(node, address, cluster);
                 self.try_next_node(node);
                 return;
@@ -757,7 +764,7 @@ impl<F> HedgedCall<'_, F> {
 
             // Do not let an attempt that has only just started overwrite the node's earlier error.
             if self.had_fair_time(unresponsive_since) || !self.attempt_log.has_failure_of(node) {
-                self.attempt_log.add(node, no_response_message(unresponsive_since));
+                self.attempt_log.set_reason(node, no_response_message(unresponsive_since));
             }
         }
     }
@@ -796,6 +803,9 @@ impl<F> Drop for HedgedCall<'_, F> {
         // write becomes ambiguous.
         if self.in_flight.iter().any(|attempt| attempt.send_state.was_sent()) {
             self.record_unanswered_copy();
+        }
+        if self.has_silent_attempt() {
+            self.attempt_log.binding.end_streak();
         }
 
         for attempt in &self.in_flight {

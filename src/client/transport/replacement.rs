@@ -1,12 +1,15 @@
 //! Detects that another cluster has replaced the client's at all of its endpoints.
 //!
 //! A program should recover if an operator resets the cluster. But during an outage, a single
-//! foreign node can be the only one that responds, and using it would give two holders. A call
-//! therefore concludes that the cluster is replaced only if, for the client's whole timeout, every
-//! address of every endpoint has rejected it in the name of one cluster, and nothing else happened.
+//! foreign node can be the only one that responds, and using it would give two holders. The cluster
+//! therefore counts as replaced only if, for the client's whole timeout, every address of every
+//! endpoint has rejected the client in the name of one cluster, and nothing else has happened.
+//!
+//! All calls share that evidence. Each call of a busy client spends most of its timeout in the
+//! client's own queues, and that time says nothing about the nodes.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -16,67 +19,48 @@ use crate::net::dns;
 use crate::transport::binding::ForeignCluster;
 use crate::transport::nodes::Nodes;
 
-/// The attempts of one call since the last one that another cluster has not rejected.
-#[derive(Debug)]
-pub(super) struct RejectionStreak {
-    started_at: Instant,
-    rejections: Option<Rejections>,
-}
+/// The longest time that the first rejection of a call may take, if that call alone is to show a
+/// replacement.
+const FIRST_RESPONSE_MAX: Duration = Duration::from_secs(1);
 
-/// The rejections by one cluster.
-#[derive(Debug)]
-struct Rejections {
-    cluster: ForeignCluster,
-    /// The time of the first one, since boot.
-    first_at: Duration,
+/// Consecutive attempts of a client that one other cluster has rejected.
+#[derive(Debug, Clone)]
+pub(super) struct RejectionStreak {
+    pub(super) cluster: ForeignCluster,
+    first_rejected_at: Instant,
     /// The endpoints, each with the address to which the client had connected.
     sources: BTreeSet<(usize, IpAddr)>,
 }
 
-impl Default for RejectionStreak {
-    fn default() -> Self {
-        Self { started_at: Instant::now(), rejections: None }
-    }
-}
-
 impl RejectionStreak {
-    pub(super) fn record(&mut self, node: usize, address: IpAddr, cluster: ForeignCluster) {
-        if self.rejections.as_ref().is_some_and(|earlier| earlier.cluster != cluster) {
-            *self = Self::default();
+    pub(super) fn new(cluster: ForeignCluster) -> Self {
+        Self { cluster, first_rejected_at: Instant::now(), sources: BTreeSet::new() }
+    }
+
+    pub(super) fn record(&mut self, node: usize, address: IpAddr) {
+        self.sources.insert((node, canonical(address)));
+    }
+
+    /// Whether the streak has lasted for the client's timeout, and covers all endpoints.
+    pub(super) fn shows_replacement(&self, nodes: &Nodes, timeout: Duration) -> bool {
+        let allowance = FIRST_RESPONSE_MAX.min(timeout / 4);
+        if self.first_rejected_at.elapsed() + allowance < timeout {
+            return false;
         }
 
-        let rejections = self.rejections.get_or_insert_with(|| Rejections {
-            cluster,
-            first_at: since_boot(),
-            sources: BTreeSet::new(),
-        });
-        rejections.sources.insert((node, address));
-    }
-
-    /// Returns the cluster that has replaced the client's, if the streak has lasted for `duration`
-    /// and covers all endpoints.
-    pub(super) fn replacement(&self, nodes: &Nodes, duration: Duration) -> Option<ForeignCluster> {
-        let rejections = self.rejections.as_ref()?;
-        let is_complete = self.started_at.elapsed() >= duration
-            && (0..nodes.count()).all(|node| rejections.cover(node, &nodes.first_hop(node)));
-        is_complete.then_some(rejections.cluster)
+        let timeout_began_at = since_boot().saturating_sub(timeout);
+        (0..nodes.count()).all(|node| {
+            let addresses = dns::confirmed_addresses(&nodes.first_hop(node), timeout_began_at);
+            let has_rejected =
+                |address: &IpAddr| self.sources.contains(&(node, canonical(*address)));
+            !addresses.is_empty() && addresses.iter().all(has_rejected)
+        })
     }
 }
 
-impl Rejections {
-    /// Whether all current addresses of an endpoint, which is reached at `first_hop`, have rejected
-    /// the call.
-    ///
-    /// One IP version suffices, because a name lists the same nodes under both. A node often listens
-    /// on only one of them, as with `localhost`.
-    fn cover(&self, node: usize, first_hop: &str) -> bool {
-        let addresses = dns::confirmed_addresses(first_hop, self.first_at);
-        let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.into_iter().partition(IpAddr::is_ipv4);
-        [ipv4, ipv6].iter().any(|addresses| {
-            !addresses.is_empty()
-                && addresses.iter().all(|address| self.sources.contains(&(node, *address)))
-        })
-    }
+/// Treats the two addresses of `localhost` as one, because a node usually listens on only one.
+fn canonical(address: IpAddr) -> IpAddr {
+    if address == Ipv6Addr::LOCALHOST { Ipv4Addr::LOCALHOST.into() } else { address }
 }
 
 #[cfg(test)]
@@ -94,8 +78,13 @@ mod tests {
         Nodes::new(&endpoints, Identity::default())
     }
 
-    fn cluster(digit: u8) -> ForeignCluster {
-        ForeignCluster { id: Some(id(digit)), own_id: id(b'a') }
+    /// Returns a streak that has lasted for `TIMEOUT` at one address of the first endpoint.
+    async fn long_streak() -> RejectionStreak {
+        let cluster = ForeignCluster { id: Some(id(b'b')), own_id: id(b'a') };
+        let mut streak = RejectionStreak::new(cluster);
+        streak.record(0, ip("127.0.0.1"));
+        tokio::time::advance(TIMEOUT).await;
+        streak
     }
 
     fn ip(address: &str) -> IpAddr {
@@ -109,45 +98,30 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn replacement_needs_every_endpoint_and_the_whole_timeout() {
         let nodes = nodes(&["127.0.0.1:1", "127.0.0.2:1"]);
-        let mut streak = RejectionStreak::default();
-        streak.record(0, ip("127.0.0.1"), cluster(b'b'));
-        tokio::time::advance(TIMEOUT).await;
-        assert_eq!(streak.replacement(&nodes, TIMEOUT), None);
+        let mut streak = long_streak().await;
+        assert!(!streak.shows_replacement(&nodes, TIMEOUT));
 
-        streak.record(1, ip("127.0.0.2"), cluster(b'b'));
-        assert_eq!(streak.replacement(&nodes, 2 * TIMEOUT), None);
-        assert_eq!(streak.replacement(&nodes, TIMEOUT), Some(cluster(b'b')));
+        streak.record(1, ip("127.0.0.2"));
+        assert!(streak.shows_replacement(&nodes, TIMEOUT));
+        assert!(!streak.shows_replacement(&nodes, TIMEOUT + 2 * FIRST_RESPONSE_MAX));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn third_cluster_restarts_the_streak() {
-        let nodes = nodes(&["127.0.0.1:1"]);
-        let mut streak = RejectionStreak::default();
-        streak.record(0, ip("127.0.0.1"), cluster(b'b'));
-        tokio::time::advance(TIMEOUT).await;
-        streak.record(0, ip("127.0.0.1"), cluster(b'c'));
-        assert_eq!(streak.replacement(&nodes, TIMEOUT), None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn replacement_needs_all_addresses_of_one_ip_version() {
+    async fn replacement_needs_every_address_of_a_name() {
         let nodes = nodes(&["several.invalid:1"]);
-        let mut streak = RejectionStreak::default();
-        streak.record(0, ip("127.0.0.1"), cluster(b'b'));
-        resolve("several.invalid", &["::1", "127.0.0.1", "127.0.0.2"]);
-        assert_eq!(streak.replacement(&nodes, Duration::ZERO), None);
-
-        streak.record(0, ip("127.0.0.2"), cluster(b'b'));
-        assert_eq!(streak.replacement(&nodes, Duration::ZERO), Some(cluster(b'b')));
+        let streak = long_streak().await;
+        for (other, is_replaced) in [("127.0.0.2", false), ("fd00::1", false), ("::1", true)] {
+            resolve("several.invalid", &[other, "127.0.0.1"]);
+            assert_eq!(streak.shows_replacement(&nodes, TIMEOUT), is_replaced, "{other}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn kept_address_proves_no_replacement() {
+    async fn kept_address_shows_no_replacement() {
         let nodes = nodes(&["reused.invalid:1"]);
-        let mut streak = RejectionStreak::default();
-        streak.record(0, ip("127.0.0.1"), cluster(b'b'));
+        let streak = long_streak().await;
         resolve("reused.invalid", &["127.0.0.1"]);
         dns::finish_lookup("reused.invalid", Err(io::Error::other("no name server responds")));
-        assert_eq!(streak.replacement(&nodes, Duration::ZERO), None);
+        assert!(!streak.shows_replacement(&nodes, TIMEOUT));
     }
 }

@@ -345,7 +345,8 @@ async fn keep_alive(client: &Client, session_id: Option<String>) -> Infallible {
 /// If the outcome is unknown, adds the flags with which the command can be retried idempotently.
 pub(super) fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliError {
     match error {
-        ClientError::Unknown(_) => CliError::unknown(format!(
+        // After a replacement, the retry would go to the new cluster.
+        ClientError::Unknown(_) if !error.is_cluster_replaced() => CliError::unknown(format!(
             "{error}; to retry safely, run the command again with {retry_flags}"
         )),
         error => error.into(),
