@@ -187,7 +187,8 @@ class Attempt {
 
   /** @param {AttemptError} why */
   #end(why) {
-    if (!this.#isOver) {
+    if (!this.#isOver && !this.#stop.signal.aborted) {
+      this.#connections.streak.recordStopped(this.startsAt);
       this.#stop.abort(why);
     }
   }
@@ -230,6 +231,9 @@ class Attempt {
           this.wrongCluster = error;
           throw error;
         }
+        if (!this.#stop.signal.aborted) {
+          this.#connections.streak.end();
+        }
         const isRejection = isAuthError(error);
         // A node that rejects a certificate may reset the connection before we can read the TLS
         // alert, so any failure over TLS triggers a reload.
@@ -263,7 +267,8 @@ class Attempt {
       return error;
     }
     if (error instanceof WrongClusterError) {
-      return new AttemptError(`${this.endpoint.text}: ${error.message}`, { isDone: false });
+      const isDone = error.wasNotApplied ? false : undefined;
+      return new AttemptError(`${this.endpoint.text}: ${error.message}`, { isDone });
     }
     const found = /** @type {Error & { code?: string }} */ (error);
     recordExhaustion(found);

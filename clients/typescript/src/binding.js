@@ -42,8 +42,9 @@ class ClusterBinding {
     const id = idOf(headers["oarlock-cluster"]);
     const isOwn = id === undefined || this.id === undefined || id === this.id ||
       idOf(headers["oarlock-restored-from"]) === this.id;
-    if (!isOwn || problemType === "wrong-cluster") {
-      throw new WrongClusterError(id, this.id);
+    const isRejection = problemType === "wrong-cluster";
+    if (!isOwn || isRejection) {
+      throw new WrongClusterError(id, this.id, isRejection);
     }
     this.id = id ?? this.id;
   }
@@ -100,15 +101,18 @@ class ClusterBinding {
   }
 }
 
-/** A node of another cluster responded, so the request was not applied in the client's cluster. */
+/** A node of another cluster responded. */
 class WrongClusterError extends Error {
   /**
    * @param {string | undefined} otherId `oarlock dev` rejects a request without sending its own ID.
    * @param {string | undefined} ownId
+   * @param {boolean} wasNotApplied Only 421 `wrong-cluster` proves that. Any other response may come
+   *   from a restored cluster that has applied the request, through a proxy that drops a header.
    */
-  constructor(otherId, ownId) {
+  constructor(otherId, ownId, wasNotApplied) {
     super(`the node belongs to ${describe(otherId)}, but this client uses ${describe(ownId)}`);
     this.otherId = otherId;
+    this.wasNotApplied = wasNotApplied;
   }
 }
 

@@ -3,12 +3,14 @@
 "use strict";
 
 const { closeIdle, createAgent } = require("./agent.js");
+const { WrongClusterError } = require("./binding.js");
 const { clearTimeout, http, https, setTimeout } = require("./builtins.js");
 const { CredentialReloader } = require("./credentials.js");
 const { SettingsError } = require("./errors.js");
-const { findMissingAddresses, Host, lookupOption } = require("./lookup.js");
+const { findMissingAddresses, Host, isSameAddress, lookupOption } = require("./lookup.js");
 const { QuorumHint } = require("./quorum.js");
 const { addresses, wouldLeak } = require("./settings.js");
+const { RejectionStreak } = require("./streak.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
 /** @typedef {import("./binding.js").ClusterBinding} ClusterBinding */
@@ -136,6 +138,7 @@ class Connections {
   /** @type {Map<Endpoint, Addresses>} */
   #known;
   quorumHint = new QuorumHint();
+  streak = new RejectionStreak();
 
   /**
    * @param {Settings} settings
@@ -212,6 +215,11 @@ class Connections {
       headers["Content-Type"] = "application/json";
       headers["Content-Length"] = Buffer.byteLength(body);
     }
+    let address = "";
+    const setAddress = (/** @type {string} */ found) => {
+      address = found;
+      onAddress(found);
+    };
     const options = {
       host: peer.host,
       port: peer.port,
@@ -219,7 +227,7 @@ class Connections {
       path: (forwarder ? `http://${endpoint.authority}` : "") + endpoint.prefix + request.path,
       headers,
       agent: isFresh ? createAgent(settings, endpoint, false) : this.#pool(endpoint),
-      lookup: this.#resolver(endpoint, peer, onAddress),
+      lookup: this.#resolver(endpoint, peer, setAddress),
       tunnelOptions: { isBackground, signal },
     };
     const sent = settings.tls ? https.request(options) : http.request(options);
@@ -232,9 +240,15 @@ class Connections {
       if (isBackground) {
         socket.unref();
       }
-      // This may differ from the first resolved address, if that refused the connection.
       const connected = () => {
-        onAddress(socket.remoteAddress ?? "");
+        const { remoteAddress = "" } = socket;
+        if (address !== "" && !isSameAddress(address, remoteAddress)) {
+          // Node has skipped the first address, which did not accept the connection. It continues with
+          // the other IP version, so an unchanged order could lead to the same wrong node every time.
+          this.#known.get(endpoint)?.avoid(address);
+          this.streak.end();
+        }
+        setAddress(remoteAddress);
         // These lookups start last, so that they cannot delay the one for this connection.
         if (!sent.reusedSocket) {
           findMissingAddresses(this.hostsOf(settings.endpoints));
@@ -249,9 +263,13 @@ class Connections {
       try {
         this.binding.check(headers, problemType);
       } catch (error) {
+        if (error instanceof WrongClusterError) {
+          this.streak.recordRejection(endpoint, address, error.otherId);
+        }
         sent.destroy();
         throw error;
       }
+      this.streak.end();
       // Every request of this client goes to a path under /v1/, where nodes check the token.
       if (isUpgrade ? statusCode === 101 : statusCode >= 200 && statusCode < 300) {
         this.credentials.tokens.onAccepted(token);

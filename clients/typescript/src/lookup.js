@@ -24,6 +24,7 @@ const LOOKUP_WAIT = 100;
  * milliseconds. Otherwise the connection that has waited for a slow lookup would start a second one.
  */
 const FRESH_MAX = 1_000;
+const LOCALHOST = ["127.0.0.1", "::1"];
 
 /** @type {Map<string, Host>} Exported so that tests can clear it. */
 const hosts = new Map();
@@ -82,8 +83,7 @@ class Host {
   }
 
   /**
-   * Returns whether the last lookup succeeded after `since`, and the set has all its addresses of one
-   * IP version. Nodes often listen on only one version, although a name such as `localhost` has both.
+   * Returns whether the last lookup succeeded after `since`, and the set has all its addresses.
    * @param {ReadonlySet<string>} tried
    * @param {number} since
    */
@@ -91,9 +91,8 @@ class Host {
     if (net.isIP(this.#name) !== 0) {
       return true;
     }
-    return this.#resolvedAt >= since && [4, 6].some((version) => {
-      const found = this.#addresses.filter(({ family }) => family === version);
-      return found.length > 0 && found.every(({ address }) => tried.has(address));
+    return this.#resolvedAt >= since && this.#addresses.every(({ address }) => {
+      return [...tried].some((other) => isSameAddress(address, other));
     });
   }
 
@@ -155,6 +154,16 @@ class Host {
 }
 
 /**
+ * Returns whether two addresses count as one. `localhost` resolves to both loopback addresses, but a
+ * node often listens on only one. Any other pair of IPv4 and IPv6 addresses may be two hosts.
+ * @param {string} one
+ * @param {string} other
+ */
+function isSameAddress(one, other) {
+  return one === other || (LOCALHOST.includes(one) && LOCALHOST.includes(other));
+}
+
+/**
  * Waits until one of the hosts has an address, all their lookups have failed, `span` milliseconds
  * have passed, or the signal is aborted.
  * @param {Host[]} candidates
@@ -208,4 +217,4 @@ function lookupOption(resolver) {
   };
 }
 
-module.exports = { findMissingAddresses, Host, hosts, lookupOption, waitForAddress };
+module.exports = { findMissingAddresses, Host, hosts, isSameAddress, lookupOption, waitForAddress };

@@ -16,7 +16,7 @@
 // with 503 for as long as the fault lasts. The backoff limits the rate of these new connections.
 //
 // If every node rejects the client certificate, the call fails early, since retries cannot help. A
-// response of another cluster counts as not applied, and call.js decides when it ends the call.
+// response of another cluster is a failed attempt, and call.js decides when it ends the call.
 //
 // The hedging delay and the backoff grow, to spare a slow cluster. A renewal is the exception, because
 // the lock is lost if it is late. It starts a new attempt at least once per hedging delay, and behind
@@ -231,6 +231,10 @@ class Nodes {
       throw unreachable(call.endReason);
     }
     if (!hasSlot) {
+      changeClusterIfReplaced(call, how.caller ?? {}, []);
+      if (call.endReason) {
+        throw unreachable(call.endReason);
+      }
       throw new Unreachable(
         `the request was not sent: it timed out behind other requests of this process to ` +
           `${this.cluster}; check that the nodes respond, send fewer at once, or increase \`timeout\``,
@@ -270,7 +274,7 @@ class Nodes {
         caller?.signal?.throwIfAborted();
         const newest = state.next(isRenewal ? hedgeAt - performance.now() : Infinity);
         if (isRenewal && running.size > 0) {
-          this.#prepareHedgedRenewal(newest.endpoint, running, call);
+          this.#prepareHedgedRenewal(newest.endpoint, running);
         }
         running.add(newest.start(state.ends));
         hedgeAt = request.isAtMostOnce ? Infinity : performance.now() + newest.backoff + hedgeDelay;
@@ -297,7 +301,6 @@ class Nodes {
     } finally {
       for (const attempt of running) {
         attempt.cancel();
-        call.recordAbandoned(attempt);
       }
       if (tally !== undefined) {
         tally.sends = state.sends;
@@ -311,9 +314,8 @@ class Nodes {
    * Ensures that the next attempt of a renewal gets a new connection, and stays within the limit.
    * @param {Endpoint} endpoint
    * @param {Set<Attempt>} running
-   * @param {Call} call
    */
-  #prepareHedgedRenewal(endpoint, running, call) {
+  #prepareHedgedRenewal(endpoint, running) {
     // The fault that holds up the earlier attempts may have broken the idle connections too.
     this.#connections.discardIdle(endpoint);
 
@@ -321,7 +323,6 @@ class Nodes {
     const [, secondOldest] = running;
     if (secondOldest !== undefined && running.size >= RENEWAL_ATTEMPTS_MAX) {
       secondOldest.cancel();
-      call.record(secondOldest);
       running.delete(secondOldest);
     }
   }
@@ -398,10 +399,6 @@ class Nodes {
         const ended = await firstOf(new Set([attempt]), Infinity, ends, false);
         signal.removeEventListener("abort", stop);
         attempt.cancel();
-        if (ended === undefined || signal.aborted) {
-          // The call continues after an abort if a named holder resends its wait.
-          call.recordAbandoned(attempt);
-        }
         signal.throwIfAborted();
         if (ended === undefined) {
           this.avoid(attempt);
@@ -630,18 +627,13 @@ class RetryState {
    */
   async evaluate(ended, running) {
     const { reply, error, endpoint } = ended;
-    if (error instanceof AttemptError && error.isLate && performance.now() >= this.ends) {
-      this.#call.recordAbandoned(ended);
-    } else {
-      this.#call.record(ended);
-    }
     if (reply !== undefined) {
       return { ...reply, firstSentAt: this.#firstSentAt, source: ended };
     }
     if (this.#isGivenUp) {
       throw this.#caller.givenUp?.reason;
     }
-    this.#changeClusterIfReplaced(running);
+    changeClusterIfReplaced(this.#call, this.#caller, running);
     if (this.#call.endReason) {
       throw this.failure();
     }
@@ -686,15 +678,6 @@ class RetryState {
       throw certificateError(this.#certificateError);
     }
     return undefined;
-  }
-
-  /** @param {Iterable<Attempt>} running */
-  #changeClusterIfReplaced(running) {
-    const { givenUp, signal } = this.#caller;
-    // A canceled call continues only to learn what it must release.
-    if (!givenUp?.aborted && !signal?.aborted) {
-      this.#call.changeClusterIfReplaced(running);
-    }
   }
 
   /**
@@ -756,7 +739,7 @@ class RetryState {
 
   /** Returns the error for a request whose time is up. That may change the cluster. */
   failureAtDeadline() {
-    this.#changeClusterIfReplaced([]);
+    changeClusterIfReplaced(this.#call, this.#caller, []);
     return this.failure();
   }
 
@@ -773,6 +756,18 @@ class RetryState {
       return unknownOutcome(why);
     }
     return unreachable(why, clock.now() - this.#firstSentAt + clock.step);
+  }
+}
+
+/**
+ * @param {Call} call
+ * @param {Caller} caller
+ * @param {Iterable<Attempt>} running
+ */
+function changeClusterIfReplaced(call, { givenUp, signal }, running) {
+  // A canceled call continues only to learn what it must release.
+  if (!givenUp?.aborted && !signal?.aborted) {
+    call.changeClusterIfReplaced(running);
   }
 }
 

@@ -3,6 +3,7 @@
 "use strict";
 
 const { AttemptError } = require("./attempt.js");
+const { performance } = require("./builtins.js");
 const { clock } = require("./clock.js");
 const { startTimer } = require("./timer.js");
 
@@ -31,17 +32,29 @@ function runPipelined(connections, endpoint, requests, timeout, listener, onAddr
   return new Promise((resolve, reject) => {
     const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
     const { sent, admit } = connections.send(endpoint, UPGRADE, how);
+    const startedAt = performance.now();
+    let isStopped = false;
     const startWatchdog = (/** @type {{ destroy(error: Error): void }} */ stream) => {
-      const late = () => stream.destroy(new Error("timed out waiting for a response"));
+      const late = () => {
+        isStopped = true;
+        connections.streak.recordStopped(startedAt);
+        stream.destroy(new Error("timed out waiting for a response"));
+      };
       return startTimer(timeout, late, { isBackground: true });
     };
     let cancelWatchdog = startWatchdog(sent);
     const end = (/** @type {Error | undefined} */ error) => {
+      isStopped = true;
       cancelWatchdog();
       sent.destroy();
       error === undefined ? resolve() : reject(error);
     };
-    sent.on("error", end);
+    sent.on("error", (error) => {
+      if (!isStopped) {
+        connections.streak.end();
+      }
+      end(error);
+    });
     const isAdmitted = (/** @type {import("node:http").IncomingMessage} */ response) => {
       try {
         // The body is not read. After any 421, the caller tries the next node.

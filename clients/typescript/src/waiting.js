@@ -189,9 +189,7 @@ class LocalWait {
       } else if (left <= 0 && ticket.turn !== "first") {
         throw this.#failure ?? this.#timeoutError();
       } else if (ticket.turn === undefined) {
-        const pausedAt = performance.now();
         await this.#sleep(left);
-        call.recordPause(pausedAt);
       } else {
         const reply = await this.#try();
         if (reply !== undefined) {

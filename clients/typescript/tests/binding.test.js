@@ -12,11 +12,13 @@ import { limits } from "../src/limits.js";
 import { runPipelined } from "../src/pipeline.js";
 import { readSettings } from "../src/settings.js";
 import {
+  CUT,
   events,
   eventually,
   HANG,
   healthy,
   lease,
+  mockDns,
   named,
   problem,
   rawServer,
@@ -81,6 +83,84 @@ test("first response wins over the grant of another cluster to a concurrent requ
   assert.equal((await acquiring).token, 7);
   await eventually("its connection is closed", () => node.received[0].socket.destroyed);
 });
+
+test("foreign response other than 421 has an unknown outcome", async (t) => {
+  await withEscalation([0.3, 3, 30], async (timeout) => {
+    const headers = { "Oarlock-Cluster": OTHER };
+    const node = await start(t, (received) => ({ ...healthy(received), headers }));
+    const client = new Client({ endpoints: node.endpoint, cluster: OWN, timeout });
+    await assert.rejects(client.acquire("a"), { name: "UnknownOutcome", message: CHANGED });
+  });
+});
+
+test("client with a named cluster returns to that ID after it has followed a restore", () => {
+  const binding = new ClusterBinding(OWN);
+  binding.check({ "oarlock-cluster": "c".repeat(32), "oarlock-restored-from": OWN });
+  let successor;
+  binding.onEnd((next) => successor = next);
+  binding.changeTo(OTHER);
+  assert.equal(successor.id, OWN);
+  successor.changeTo(OTHER);
+  assert.equal(successor.endReason, "");
+});
+
+test("retries reach every address of a name across IP versions and rotations", {
+  skip: process.platform !== "linux" && "this system has one loopback address",
+}, async (t) => {
+  const [endpoints] = await named(t, [memberOf(OTHER), memberOf(OWN)]);
+  // The first address refuses connections. The second is the foreign node, as an IPv6 address.
+  const found = [["127.0.8.9", 4], ["::ffff:127.0.8.1", 6], ["127.0.8.2", 4]]
+    .map(([address, family]) => ({ address, family }));
+  const rotate = () => {
+    found.push(found.shift());
+    return [...found];
+  };
+  for (const resolve of [() => found, rotate]) {
+    mockDns(t, resolve);
+    await new Client({ endpoints, cluster: OWN }).inspect("a");
+  }
+});
+
+/** Returns a client of the cluster `OWN` that sends `calls` requests at a time, and its node. */
+async function startLimited(t, calls, timeout) {
+  const node = await start(t, memberOf(OWN));
+  const original = limits.calls;
+  limits.calls = calls;
+  const client = new Client({ endpoints: node.endpoint, timeout });
+  limits.calls = original;
+  await client.inspect("a");
+  return { client, node };
+}
+
+test("call that spends most of its timeout in a queue keeps the cluster", async (t) => {
+  await withEscalation([1.5, 15], async (timeout) => {
+    const { client, node } = await startLimited(t, 1, timeout);
+    const arrived = node.received.length + 1;
+    node.handler = () => HANG;
+    const hung = assert.rejects(client.inspect("a"));
+    const queueAt = performance.now() + timeout * 200;
+    await eventually("the first call hangs", () => {
+      return node.received.length >= arrived && performance.now() > queueAt;
+    });
+    const queued = assert.rejects(client.inspect("a"), REJECTED);
+    await hung;
+    node.handler = memberOf(OTHER);
+    await queued;
+  });
+});
+
+for (const [name, reply] of [["gateway page", { status: 502, body: "" }], ["reset", CUT]]) {
+  test(`result of another call ends the streak: ${name}`, async (t) => {
+    await withEscalation([1, 10], async (timeout) => {
+      const { client, node } = await startLimited(t, 2, timeout);
+      node.handler = (received) => received.path.endsWith("/b") ? reply : memberOf(OTHER)(received);
+      await Promise.all([
+        assert.rejects(client.inspect("a"), REJECTED),
+        assert.rejects(client.inspect("b")),
+      ]);
+    });
+  });
+}
 
 test("pipelined connection to another cluster is not used", async (t) => {
   const upgrade = "HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: oarlock-calls\r\n";

@@ -13,6 +13,8 @@ import { mockDns } from "./mock-node.js";
 
 const [OWN, OTHER, THIRD] = ["a", "b", "c"].map((digit) => digit.repeat(32));
 const TIMEOUT = 10_000;
+/** The age at which a streak suffices. */
+const STREAK = 9_000;
 
 /** Starts a call at the time 0, which may take `span` milliseconds. */
 function startCall(t, span, options = {}) {
@@ -21,14 +23,17 @@ function startCall(t, span, options = {}) {
   const settings = readSettings({ endpoints: "127.0.0.1:1,127.0.0.1:2", ...options }, {});
   const binding = new ClusterBinding();
   binding.check({ "oarlock-cluster": OWN });
-  const call = new Call(new Connections(settings, binding), TIMEOUT, span);
+  const connections = new Connections(settings, binding);
+  const { streak } = connections;
+  const call = new Call(connections, TIMEOUT, span);
   return {
     call,
+    streak,
     /** Records a rejection by `otherId` at each of the endpoints. */
-    reject(at, { otherId = OTHER, endpoints = settings.endpoints, ...more } = {}) {
+    reject(at, { otherId = OTHER, endpoints = settings.endpoints } = {}) {
       now = at;
       for (const endpoint of endpoints) {
-        call.record({ endpoint, address: "127.0.0.1", wrongCluster: { otherId }, ...more });
+        streak.recordRejection(endpoint, "127.0.0.1", otherId);
       }
     },
     changesAt(at, running = []) {
@@ -54,32 +59,38 @@ test("call that is shorter than the timeout never changes the cluster", (t) => {
   assert.equal(changesAt(2 * TIMEOUT), false);
 });
 
-test("wait changes the cluster one timeout after its first rejection", (t) => {
+test("wait changes the cluster once the streak is old enough", (t) => {
   const { reject, changesAt } = startCall(t, Infinity);
   reject(60_000);
-  assert.deepEqual([changesAt(60_000 + TIMEOUT - 1), changesAt(60_000 + TIMEOUT)], [false, true]);
+  assert.deepEqual([changesAt(60_000 + STREAK - 1), changesAt(60_000 + STREAK)], [false, true]);
 });
 
-const OTHER_RESULTS = {
-  "refused connection": { wrongCluster: undefined },
-  "third cluster": { otherId: THIRD },
-  "response before the rejection": { hasResponse: true },
-};
+test("time in a queue does not count as rejection", (t) => {
+  const { reject, changesAt } = startCall(t, TIMEOUT);
+  reject(TIMEOUT - STREAK + 1);
+  assert.equal(changesAt(TIMEOUT), false);
+});
 
-for (const [name, result] of Object.entries(OTHER_RESULTS)) {
-  test(`${name} restarts the time until a change`, (t) => {
-    const { reject, changesAt } = startCall(t, 2 * TIMEOUT);
+test("streak from before a call does not shorten the call", (t) => {
+  const { reject, changesAt } = startCall(t, Infinity);
+  reject(-TIMEOUT);
+  assert.deepEqual([changesAt(TIMEOUT - 1), changesAt(TIMEOUT)], [false, true]);
+});
+
+test("third cluster restarts the streak", (t) => {
+  const { reject, changesAt } = startCall(t, Infinity);
+  reject(0);
+  reject(5_000, { otherId: THIRD });
+  assert.deepEqual([changesAt(TIMEOUT), changesAt(5_000 + STREAK)], [false, true]);
+});
+
+for (const [duration, isKept] of [[999, true], [1_000, false]]) {
+  test(`attempt that is stopped after ${duration} ms ${isKept ? "keeps" : "ends"} the streak`, (t) => {
+    const { reject, changesAt, streak } = startCall(t, TIMEOUT);
     reject(0);
-    reject(500, result);
-    reject(500);
-    assert.deepEqual([changesAt(TIMEOUT), changesAt(TIMEOUT + 500)], [false, true]);
-  });
-
-  test(`${name} keeps an ordinary call from changing the cluster`, (t) => {
-    const { reject, changesAt } = startCall(t, TIMEOUT);
-    reject(1, result);
-    reject(2);
-    assert.equal(changesAt(TIMEOUT), false);
+    streak.recordStopped(-duration);
+    reject(5_000);
+    assert.equal(changesAt(TIMEOUT), isKept);
   });
 }
 
@@ -96,24 +107,16 @@ test("silent attempt prevents a change, and one that has just started does not",
   assert.equal(changesAt(TIMEOUT, [{ startsAt: TIMEOUT - 999 }]), true);
 });
 
-test("long pause between the tries of a local wait restarts the time until a change", (t) => {
-  const { call, reject, changesAt } = startCall(t, Infinity);
-  reject(0);
-  reject(TIMEOUT);
-  call.recordPause(0);
-  reject(TIMEOUT);
-  assert.equal(changesAt(TIMEOUT), false);
-});
-
 const v4 = (last) => ({ address: `127.0.0.${last}`, family: 4 });
 const failure = () => Promise.reject(Object.assign(new Error("EAI_AGAIN"), { code: "EAI_AGAIN" }));
 
 /** The results of the lookups after 127.0.0.1 has rejected the call, and whether they suffice. */
 const LOOKUPS = {
   "current lookup": [[() => [v4(1)]], true],
-  "untried address of the other IP version": [[() => [{ address: "::1", family: 6 }, v4(1)]], true],
+  "untried ::1": [[() => [{ address: "::1", family: 6 }, v4(1)]], true],
+  "untried IPv6 address": [[() => [{ address: "2001:db8::1", family: 6 }, v4(1)]], false],
   "untried address": [[() => [v4(1), v4(2)]], false],
-  "lookup from before the rejections": [[], false],
+  "lookup from before the last timeout": [[], false],
   "failure of the latest lookup": [[() => [v4(1)], failure], false],
 };
 
@@ -122,13 +125,13 @@ for (const [name, [lookups, isEnough]] of Object.entries(LOOKUPS)) {
     test(`${name} of the ${setting} ${isEnough ? "allows" : "prevents"} a change`, async (t) => {
       const results = [() => [v4(1)], ...lookups];
       mockDns(t, () => results.shift()());
-      const { reject, changesAt } = startCall(t, TIMEOUT, { [setting]: "http://nodes.test:1" });
+      const { reject, changesAt } = startCall(t, Infinity, { [setting]: "http://nodes.test:1" });
       await Host.of("nodes.test").resolve();
       reject(5);
       while (results.length > 0) {
         await Host.of("nodes.test").resolve();
       }
-      assert.equal(changesAt(TIMEOUT), isEnough);
+      assert.equal(changesAt(TIMEOUT + 1), isEnough);
     });
   }
 }
