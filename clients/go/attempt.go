@@ -99,11 +99,22 @@ type attemptError struct {
 	certRejected bool
 	// isCanceled is true if the caller ended an open stream, which is no failure of the node.
 	isCanceled bool
+	// isInterrupted is true if the client ended the attempt before a response, for example at a timeout.
+	isInterrupted bool
 	// isOutOfDescriptors is true if this process could not open a socket.
 	isOutOfDescriptors bool
 }
 
 func (f *attemptError) Error() string { return f.why }
+
+// failureOf returns the attemptError in err, or the zero value if there is none.
+func failureOf(err error) attemptError {
+	var failure *attemptError
+	if errors.As(err, &failure) {
+		return *failure
+	}
+	return attemptError{}
+}
 
 // attempt is one attempt to send a request to one node, after a backoff.
 type attempt struct {
@@ -114,8 +125,6 @@ type attempt struct {
 	// The backoff starts at createdAt.
 	createdAt time.Time
 	backoff   time.Duration
-	// isRecorded is true once the call has recorded the result. It belongs to the call's goroutine.
-	isRecorded bool
 	// bypassesPool sends the request on a new connection, and leaves the pooled ones to other calls.
 	bypassesPool bool
 	// discardsPool replaces the pooled connections to the endpoint with a new one.
@@ -131,9 +140,11 @@ type attempt struct {
 	// isEarlierAmbiguous is the same for earlier copies. The rejection of a later copy does not
 	// clear it.
 	isEarlierAmbiguous atomic.Bool
-	// hasResponse is true if a response has arrived, with any status. That of another cluster counts
-	// as a refused connection, and not as a response.
+	// hasResponse is true if a response has arrived, with any status. That of another cluster does
+	// not count.
 	hasResponse atomic.Bool
+	// isFinished is true once the binding's rejection streak reflects the result.
+	isFinished atomic.Bool
 	// isAvoided is true once the failure of this attempt has been recorded for its address.
 	isAvoided atomic.Bool
 	// sentAt is the send time on the lease clock.
@@ -152,6 +163,11 @@ func (t *attempt) isAmbiguous() bool { return t.isLastAmbiguous.Load() || t.isEa
 // never contacted, and does not count.
 func (t *attempt) isUnresponsive() bool {
 	return !t.hasResponse.Load() && t.nodes.resolver.hasAddress(t.endpoint)
+}
+
+// isSilent reports whether the attempt has been running for about a second without a result.
+func (t *attempt) isSilent() bool {
+	return !t.isFinished.Load() && time.Since(t.createdAt)-t.backoff >= minDuration(t.nodes.hedgeDelay, hedgeDelayMax)
 }
 
 // recordAmbiguity records whether a failed copy may have been applied, before the next copy is sent.
@@ -200,6 +216,8 @@ func (t *attempt) withCredentials(send func() (*reply, error)) (*reply, error) {
 
 func (t *attempt) finish(reply *reply, err error) {
 	t.reply, t.err = reply, err
+	t.binding.streak.record(t)
+	t.isFinished.Store(true)
 	if !mayBeApplied(err) {
 		t.isLastAmbiguous.Store(false)
 	}
@@ -266,14 +284,19 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 	}
 	response, err := t.transmit(httpRequest)
 	if err != nil {
-		return nil, t.classify(err)
+		return nil, t.classify(ctx, err)
 	}
-	if mismatch := t.binding.check(response); mismatch != nil {
+	if mismatch, notApplied := t.binding.check(response); mismatch != nil {
 		// This closes the connection. If it has already returned to the pool, nodes.avoid does.
 		response.Body.Close()
-		t.request.sends.Add(-1)
-		return nil, &attemptError{why: t.endpoint + ": " + mismatch.attemptReason(), mismatch: mismatch, notApplied: true}
+		if notApplied {
+			t.request.sends.Add(-1)
+		}
+		why := t.endpoint + ": " + mismatch.attemptReason()
+		return nil, &attemptError{why: why, mismatch: mismatch, notApplied: notApplied}
 	}
+	// The attempt of a stream finishes much later.
+	t.binding.streak.end()
 	t.hasResponse.Store(true)
 	return response, nil
 }
@@ -429,7 +452,7 @@ var certificateAdvice = []struct{ alert, help string }{
 }
 
 // classify converts a transport error to an error with advice for the user.
-func (t *attempt) classify(err error) error {
+func (t *attempt) classify(ctx context.Context, err error) error {
 	var settings *clientError
 	if errors.As(err, &settings) {
 		return err
@@ -444,7 +467,7 @@ func (t *attempt) classify(err error) error {
 		}
 	}
 	var record tls.RecordHeaderError
-	failure := &attemptError{}
+	failure := &attemptError{isInterrupted: isOver(ctx)}
 	switch {
 	case isOutOfDescriptors(err) || strings.Contains(text, "too many open files"):
 		// The resolver reports only the message.
@@ -466,4 +489,10 @@ func (t *attempt) classify(err error) error {
 	}
 	failure.why = fmt.Sprintf("%s: %s", t.endpoint, text)
 	return failure
+}
+
+// isOver reports whether ctx is done, or is about to be because its deadline has passed.
+func isOver(ctx context.Context) bool {
+	deadline, hasDeadline := ctx.Deadline()
+	return ctx.Err() != nil || hasDeadline && !time.Now().Before(deadline)
 }

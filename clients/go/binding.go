@@ -50,6 +50,7 @@ type binding struct {
 	// hasReachedNode is true once a node of the cluster has responded, with or without an ID.
 	hasReachedNode atomic.Bool
 	quorumHint     quorumHint
+	streak         rejectionStreak
 
 	// ctx is done when the binding has ended. endedBy is set before that.
 	ctx     context.Context
@@ -133,7 +134,10 @@ func (b *binding) clusterID() string {
 // check returns a mismatch if a response is from another cluster. Otherwise it keeps the response's
 // ID. It compares with the current ID, and not with that of the request: if concurrent first requests
 // reach different clusters, only the first response may win.
-func (b *binding) check(response *http.Response) *clusterMismatch {
+//
+// Only 421 "wrong-cluster" shows that the request was not applied. Any other response may come from a
+// restored cluster, through a proxy that drops a header.
+func (b *binding) check(response *http.Response) (mismatch *clusterMismatch, notApplied bool) {
 	isRejected := isWrongCluster(response)
 	id := parseClusterID(response.Header.Get(clusterHeader))
 	restoredFrom := parseClusterID(response.Header.Get(restoredFromHeader))
@@ -142,16 +146,16 @@ func (b *binding) check(response *http.Response) *clusterMismatch {
 	defer b.owner.mutex.Unlock()
 	switch {
 	case isRejected:
-		return &clusterMismatch{own: b.id, other: id}
+		return &clusterMismatch{own: b.id, other: id}, true
 	case id == "":
 		// `oarlock dev`, fakes, older nodes and proxies send no ID.
-		return nil
+		return nil, false
 	case b.id == "" || b.id == id || b.id == restoredFrom:
 		b.id = id
 		b.hasReachedNode.Store(true)
-		return nil
+		return nil, false
 	}
-	return &clusterMismatch{own: b.id, other: id}
+	return &clusterMismatch{own: b.id, other: id}, false
 }
 
 // isWrongCluster reports whether a node has rejected the request's cluster ID. Other errors have the

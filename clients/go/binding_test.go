@@ -66,8 +66,11 @@ func TestClusterIDOfAResponseIsComparedWithTheCurrentOne(t *testing.T) {
 		response.Header.Set(restoredFromHeader, test.restoredFrom)
 		binding := newBindings(test.before).current()
 
-		mismatch := binding.check(response)
+		mismatch, notApplied := binding.check(response)
 
+		if notApplied != (test.problem == typeWrongCluster) {
+			t.Errorf("%s: not applied: %v", name, notApplied)
+		}
 		rest, _ := io.ReadAll(response.Body)
 		if (mismatch != nil) != test.isForeign || binding.clusterID() != test.after || string(rest) != body {
 			t.Errorf("%s: mismatch %v, ID %q, body %q", name, mismatch, binding.clusterID(), rest)
@@ -97,6 +100,23 @@ func TestForeignRejectionIsNotACopyOfTheRequest(t *testing.T) {
 	if count := len(own.requests("POST", "")); count != 1 {
 		t.Fatalf("%d requests", count)
 	}
+}
+
+func TestForeignResponseOtherThan421IsAnUnknownOutcome(t *testing.T) {
+	withEscalation(t, changeTimeouts, func(t testing.TB, timeout time.Duration) {
+		node := newNode(t, func(request *received) responder {
+			// A proxy drops the header.
+			withoutID := *request
+			withoutID.header = http.Header{"Accept": request.header["Accept"]}
+			return inCluster(otherID, healthy)(&withoutID)
+		})
+		client, _ := New(Options{Endpoints: []string{node.endpoint}, ErrorLog: quiet, Timeout: timeout})
+		defer client.Close()
+
+		_, err := boundToOwn(client).Lock(ctx, "a")
+
+		wants(t, err, ErrUnknown, changeReason)
+	})
 }
 
 func TestLostLockNamesBothClusters(t *testing.T) {

@@ -55,15 +55,16 @@ func (c *clusterCall) admit(ctx context.Context, class requestClass) (func(), er
 	default:
 	}
 
-	// The time without an attempt is no evidence that the cluster was replaced.
-	c.streak = rejectionStreak{}
 	select {
 	case slots <- struct{}{}:
 		return slots.release, nil
 	case <-c.binding.ctx.Done():
-		return nil, c.binding.endReason()
 	case <-ctx.Done():
-		return nil, errorf(ErrUnreachable, "request was not sent before its deadline (%d of at most %d "+
-			"similar requests are in flight); check that the nodes respond, or raise Timeout", len(slots), cap(slots))
+		c.changeClusterIfReplaced(nil)
 	}
+	if reason := c.endReason(); reason != nil {
+		return nil, reason
+	}
+	return nil, errorf(ErrUnreachable, "request was not sent before its deadline (%d of at most %d "+
+		"similar requests are in flight); check that the nodes respond, or raise Timeout", len(slots), cap(slots))
 }

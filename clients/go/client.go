@@ -18,9 +18,9 @@ import (
 // connections.
 //
 // A client uses only the cluster that it reaches first, or the one in Options.Cluster, and follows
-// it through a restore. If all endpoints have belonged to one other cluster for a call's whole
-// timeout, that call fails. Without Options.Cluster, all other calls, locks and watchers then end as
-// well, and later calls use the new cluster.
+// it through a restore. If all endpoints have belonged to one other cluster for a whole timeout, all
+// calls, locks and watchers end, and later calls use the new cluster. With Options.Cluster, later calls
+// use that ID instead; if the client still has that ID, only the calls that reach the timeout fail.
 type Client struct {
 	nodes *nodes
 	// endpointsKey identifies the cluster among the clients of this process.

@@ -3,6 +3,8 @@ package oarlock
 import (
 	"context"
 	"errors"
+	"net"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -40,11 +42,15 @@ func (c *recordedCall) start(endpoint string, age time.Duration) *attempt {
 	return one
 }
 
+// fail finishes an attempt of another call.
 func (c *recordedCall) fail(endpoint, address string, mismatch *clusterMismatch) {
-	one := c.start(endpoint, 0)
+	one := c.newAttempt(nil, endpoint)
 	one.address.Store(address)
-	one.err = &attemptError{mismatch: mismatch}
-	c.record(ctx, one)
+	one.finish(nil, &attemptError{mismatch: mismatch})
+}
+
+func (c *recordedCall) interrupt(endpoint string, age time.Duration) {
+	c.start(endpoint, age).finish(nil, &attemptError{isInterrupted: true})
 }
 
 func (c *recordedCall) lookUp(age time.Duration, err error, addresses ...string) {
@@ -66,23 +72,28 @@ func TestConditionsOfAClusterChange(t *testing.T) {
 		"only rejections":    {func(*recordedCall) {}, true},
 		"young attempt":      {func(c *recordedCall) { c.start(literal, -testTimeout) }, true},
 		"silent attempt":     {func(c *recordedCall) { c.start(literal, time.Second) }, false},
-		"unread response":    {func(c *recordedCall) { c.start(literal, -testTimeout).hasResponse.Store(true) }, false},
-		"short call":         {func(c *recordedCall) { c.timeout = 2 * time.Hour }, false},
+		"early interruption": {func(c *recordedCall) { c.interrupt(literal, -testTimeout) }, true},
+		"late interruption":  {func(c *recordedCall) { c.interrupt(literal, time.Second) }, false},
+		"young streak":       {func(c *recordedCall) { c.binding.streak.since = time.Now() }, false},
+		"short call":         {func(c *recordedCall) { c.startedAt = time.Now() }, false},
 		"refused connection": {func(c *recordedCall) { c.fail(literal, "", nil); rejectAll(c) }, false},
 		"third cluster":      {func(c *recordedCall) { c.fail(literal, literal, &clusterMismatch{ownID, thirdID}); rejectAll(c) }, false},
-		"untried endpoint":   {func(c *recordedCall) { delete(c.streak.addresses, literal) }, false},
+		"untried endpoint":   {func(c *recordedCall) { delete(c.binding.streak.addresses, literal) }, false},
 		"restore meanwhile":  {func(c *recordedCall) { c.binding.id = thirdID }, false},
 		"old lookup":         {func(c *recordedCall) { c.lookUp(2*time.Hour, nil, "127.0.0.2") }, false},
 		"failed lookup":      {func(c *recordedCall) { c.lookUp(0, errors.New("timeout"), "127.0.0.2") }, false},
 		"moved name":         {func(c *recordedCall) { c.lookUp(0, nil, "127.0.0.3") }, false},
 		"dead address":       {func(c *recordedCall) { c.lookUp(0, nil, "127.0.0.2", "127.0.0.3") }, false},
-		"dead IPv6 address":  {func(c *recordedCall) { c.lookUp(0, nil, "::1", "127.0.0.2") }, true},
+		"dead IPv6 address":  {func(c *recordedCall) { c.lookUp(0, nil, "::1", "127.0.0.2") }, false},
+		"dead IPv4 address":  {func(c *recordedCall) { c.fail(named, "[::1]:1", foreign); c.lookUp(0, nil, "::1", "127.0.0.3") }, false},
+		"localhost":          {func(c *recordedCall) { c.fail(named, "127.0.0.1:1", foreign); c.lookUp(0, nil, "::1", "127.0.0.1") }, true},
 	} {
 		client := boundToOwn(newClient(t, literal, named))
 		call := &recordedCall{clusterCall: client.newCall(client.nodes.bindings.current())}
-		call.streak.since = time.Now().Add(-time.Hour)
 		call.lookUp(0, nil, "127.0.0.2")
 		rejectAll(call)
+		call.startedAt = time.Now().Add(-time.Hour)
+		call.binding.streak.since = call.startedAt
 		test.then(call)
 
 		call.changeClusterIfReplaced(call.attempts)
@@ -91,6 +102,99 @@ func TestConditionsOfAClusterChange(t *testing.T) {
 			t.Errorf("%s: changed: %v", name, isChanged)
 		}
 	}
+}
+
+// rejectedWait starts a wait that is rejected until ctx is done, but is too young to change the cluster.
+func rejectedWait(ctx context.Context, client *Client) {
+	call := client.newCall(client.nodes.bindings.current())
+	call.timeout = time.Hour
+	go call.wait(ctx, newRequest("POST", "/v1/locks/a", "token", nil), func(queueEvent) {})
+}
+
+func TestCallThatNeverLeavesTheQueueChangesTheCluster(t *testing.T) {
+	withEscalation(t, changeTimeouts, func(t testing.TB, timeout time.Duration) {
+		node := newNode(t, inCluster(otherID, healthy))
+		client := boundToOwn(newClient(t, node.endpoint))
+		client.timeout = timeout
+		// The budget has no free slot.
+		client.nodes.budgets[classOrdinary] = make(semaphore)
+		waiting, stop := context.WithCancel(ctx)
+		defer stop()
+		rejectedWait(waiting, client)
+
+		_, err := client.Inspect(ctx, "a")
+
+		wants(t, err, ErrUnreachable, changeReason)
+	})
+}
+
+func TestResponseToAnotherCallPreventsAClusterChange(t *testing.T) {
+	withEscalation(t, changeTimeouts, func(t testing.TB, timeout time.Duration) {
+		node := newNode(t, func(request *received) responder {
+			if request.path == "/v1/locks/own" {
+				return inCluster(ownID, healthy)(request)
+			}
+			return inCluster(otherID, healthy)(request)
+		})
+		client := boundToOwn(newClient(t, node.endpoint))
+		client.timeout = timeout
+		var isOver atomic.Bool
+		defer isOver.Store(true)
+		go func() {
+			for !isOver.Load() {
+				_ = client.call(ctx, client.nodes.bindings.current(), newRequest("GET", "/v1/locks/own", "token", nil), &fields{})
+			}
+		}()
+
+		_, err := client.Inspect(ctx, "a")
+
+		wants(t, err, ErrUnreachable, foreignReason)
+	})
+}
+
+func TestFixedClusterReturnsToItsIDAfterASecondRestore(t *testing.T) {
+	withEscalation(t, changeTimeouts, func(t testing.TB, timeout time.Duration) {
+		node := newNode(t, inCluster(otherID, healthy))
+		client, _ := New(Options{Endpoints: []string{node.endpoint}, Cluster: thirdID, ErrorLog: quiet, Timeout: timeout})
+		defer client.Close()
+
+		// The client has followed the first restore, to ownID.
+		_, err := boundToOwn(client).Inspect(ctx, "a")
+
+		wants(t, err, ErrUnreachable, changeReason)
+		if currentID(client) != thirdID {
+			t.Fatal(currentID(client))
+		}
+	})
+}
+
+func TestRetriesReachEveryAddressOfARotatingName(t *testing.T) {
+	needsAddresses(t)
+	withEscalation(t, changeTimeouts, func(t testing.TB, timeout time.Duration) {
+		foreign := inCluster(otherID, healthy)
+		client, nodes := newNamed(t, foreign, foreign, foreign)
+		addresses := []string{"127.0.9.1", "127.0.9.2", "127.0.9.3"}
+		_, port, _ := net.SplitHostPort(nodes[0].endpoint)
+		// Some containers have no IPv6.
+		if probe, err := net.Listen("tcp", "[::1]:"+port); err == nil {
+			probe.Close()
+			nodes, addresses = append(nodes, newNodeAt(t, "[::1]:"+port, foreign)), append(addresses, "::1")
+		}
+		client.nodes.settings.lookUp = func(context.Context, string) ([]string, error) {
+			addresses = append(append([]string{}, addresses[len(addresses)-1]), addresses[:len(addresses)-1]...)
+			return addresses, nil
+		}
+		client.timeout = timeout
+
+		_, err := boundToOwn(client).Inspect(ctx, "a")
+
+		wants(t, err, ErrUnreachable, changeReason)
+		for _, node := range nodes {
+			if node.connected() == 0 {
+				t.Fatal("no attempt has reached", node.endpoint)
+			}
+		}
+	})
 }
 
 func TestCallWithAShortContextDoesNotChangeTheCluster(t *testing.T) {

@@ -218,6 +218,9 @@ func (s *retryState) follow(
 				continue
 			}
 			s.call.binding.quorumHint.recordSilence(newest)
+			if newest.isSilent() {
+				s.call.binding.streak.end()
+			}
 			s.nodes.avoid(newest)
 			if !s.request.isLeaseRenewal {
 				*hedgeDelay = longer(*hedgeDelay)
@@ -325,7 +328,7 @@ func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
 
 // evaluate returns the final result of the call after a finished attempt, or nil and nil to retry.
 func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error) {
-	s.call.record(ctx, done)
+	s.call.recordForeign(done)
 	if done.err == nil {
 		return done.reply, nil
 	}
@@ -475,7 +478,7 @@ func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, err
 	var failure *attemptError
 	for range n.settings.endpoints {
 		done := <-results
-		c.record(ctx, done)
+		c.recordForeign(done)
 		switch {
 		case done.err == nil:
 			replies = append(replies, done.reply)
@@ -488,6 +491,7 @@ func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, err
 	if len(replies) > 0 {
 		return replies, nil
 	}
+	c.changeClusterIfReplaced(nil)
 	if reason := c.endReason(); reason != nil {
 		return nil, reason
 	}

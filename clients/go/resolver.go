@@ -145,42 +145,38 @@ func isNoSuchName(err error) bool {
 }
 
 // coversEndpoint reports whether reached, a list of ip:port, has all current addresses of an endpoint.
-// Those of a host name are current if its last lookup has succeeded after since. The addresses of one
-// IP version suffice, because a node at "localhost" may listen on only one.
-func (r *resolver) coversEndpoint(reached []string, endpoint string, since time.Time) bool {
+// Those of a host name are current if its last lookup has succeeded, at most ageMax ago.
+func (r *resolver) coversEndpoint(reached []string, endpoint string, ageMax time.Duration) bool {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	entry := r.entry(r.hostOf(endpoint))
 	if entry.isIP {
 		return len(reached) > 0
 	}
-	if entry.err != nil || entry.finishedAt.Before(since) {
+	if entry.err != nil || time.Since(entry.finishedAt) > ageMax {
 		return false
 	}
 
 	isReached := map[netip.Addr]bool{}
 	for _, address := range reached {
 		if parsed, err := netip.ParseAddrPort(address); err == nil {
-			isReached[parsed.Addr().Unmap()] = true
+			isReached[canonicalIP(parsed.Addr())] = true
 		}
 	}
-	// The keys are the lengths of an address in bits.
-	total, covered := map[int]int{}, map[int]int{}
 	for _, address := range entry.addresses {
-		// An invalid address is never reached.
-		ip, _ := netip.ParseAddr(address)
-		ip = ip.Unmap()
-		total[ip.BitLen()]++
-		if isReached[ip] {
-			covered[ip.BitLen()]++
+		if ip, err := netip.ParseAddr(address); err != nil || !isReached[canonicalIP(ip)] {
+			return false
 		}
 	}
-	for bits, count := range covered {
-		if count == total[bits] {
-			return true
-		}
+	return true
+}
+
+// canonicalIP maps ::1 to 127.0.0.1, because a node at "localhost" may listen on only one of them.
+func canonicalIP(ip netip.Addr) netip.Addr {
+	if ip == netip.MustParseAddr("::1") {
+		return netip.MustParseAddr("127.0.0.1")
 	}
-	return false
+	return ip.Unmap()
 }
 
 // hasAddress reports whether an endpoint can be dialed without waiting for a lookup.

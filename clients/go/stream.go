@@ -49,7 +49,6 @@ func (c *clusterCall) wait(ctx context.Context, request *request, onPlace func(q
 				retainedUntil = sinceBoot() + grace
 			}
 			if sinceBoot() < retainedUntil {
-				c.record(ctx, attempt)
 				continue
 			}
 		}
