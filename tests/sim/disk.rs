@@ -16,6 +16,7 @@ struct State {
     files: MemoryFiles,
     full: Option<FaultId>,
     renamed: u64,
+    removed: u64,
 }
 
 /// One directory. Clones share it.
@@ -54,6 +55,17 @@ impl SimDisk {
     /// Number of files that got their final name.
     pub(crate) fn renamed(&self) -> u64 {
         lock(&self.state).renamed
+    }
+
+    /// Number of names that a deletion or a rename has removed.
+    pub(crate) fn unlinks(&self) -> u64 {
+        let state = lock(&self.state);
+        state.removed + state.renamed
+    }
+
+    /// Returns a copy of what a power cut would leave if no unsynced write survived.
+    pub(crate) fn synced(&self) -> Arc<dyn Files> {
+        Arc::new(self.files().crash(Survival::Synced))
     }
 
     /// Simulates a crash. Returns whether unsynced data was lost.
@@ -118,6 +130,7 @@ impl Files for SimDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        lock(&self.state).removed += 1;
         self.change("remove", hash(name.as_bytes()), || self.files().remove(name))
     }
 

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -20,7 +20,7 @@ use oarlock_storage::disk::Files;
 use oarlock_storage::disk::reserve::DiskState;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::manual_writer::{self, ManualLogWriter};
-use oarlock_storage::log::{Fatal, LogOptions, LogStore, SyncObserver};
+use oarlock_storage::log::{Fatal, LogObserver, LogOptions, LogStore, SyncObserver};
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, StateMachine};
@@ -94,6 +94,7 @@ pub(crate) struct SimHost {
     hardware: Machine,
     random: Mutex<Random>,
     pub(crate) writer: Mutex<Option<ManualLogWriter>>,
+    pub(crate) log: OnceLock<LogObserver>,
     pub(crate) flusher: Mutex<Option<ManualFlusher>>,
     /// The storage error after which a real process would have exited.
     pub(crate) fatal: Arc<Mutex<Option<String>>>,
@@ -112,6 +113,7 @@ impl SimHost {
             hardware,
             random: Mutex::new(random),
             writer: Mutex::default(),
+            log: OnceLock::new(),
             flusher: Mutex::default(),
             fatal: Arc::default(),
         }
@@ -157,6 +159,7 @@ impl Host for SimHost {
             LogOptions { segment_bytes: self.common.segment_bytes, cache_bytes: 16 * 1024 };
         let (log, writer) = manual_writer::open(files, options, self.record_fatal_error())?;
         *lock(&self.writer) = Some(writer);
+        self.log.get_or_init(|| log.observer());
         if !self.start.is_copy {
             lock(&self.common.oracle).restarted(self.start.place, log.observer().durable().vote);
         }

@@ -23,10 +23,11 @@ use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_storage::blocking::work_in_place;
+use oarlock_storage::log::DurableState;
 use oarlock_storage::log::manual_writer::ManualLogWriter;
 use oarlock_storage::state_machine::MachineHandle;
 use oarlock_storage::testing::manual_flusher::ManualFlusher;
-use oarlock_storage::types::Member;
+use oarlock_storage::types::{LogId, Member};
 use openraft::async_runtime::WatchReceiver;
 use tokio::runtime::{Builder, Handle, RngSeed, Runtime};
 use tokio_util::sync::CancellationToken;
@@ -234,6 +235,12 @@ impl Process {
         }
     }
 
+    /// Returns what the log reports as synced, unless it is not open yet or storage has failed.
+    pub(crate) fn durable(&self) -> Option<DurableState> {
+        let log = self.host.log.get().filter(|_| lock(&self.host.fatal).is_none())?;
+        Some(log.durable())
+    }
+
     pub(crate) fn has_state_to_flush(&self) -> bool {
         lock(&self.host.flusher).as_ref().is_some_and(ManualFlusher::has_work)
     }
@@ -321,7 +328,11 @@ impl RunningNode {
         index
     }
 
+    pub(crate) fn applied(&self) -> Option<LogId> {
+        self.machine.with_position(|_, position| position.last_log_id)
+    }
+
     pub(crate) fn applied_index(&self) -> u64 {
-        self.machine.with_position(|_, position| position.last_log_id.map_or(0, |id| id.index))
+        self.applied().map_or(0, |id| id.index)
     }
 }

@@ -3,6 +3,7 @@
 
 mod copied_disks;
 mod copy_faults;
+mod durability;
 mod hardware;
 mod members;
 mod progress;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use oarlock_node::NodeError;
 use oarlock_storage::state_machine::MachineHandle;
+use oarlock_storage::types::LogId;
 
 use crate::clients::Listeners;
 use crate::disk::Survival;
@@ -61,6 +63,7 @@ struct Node {
     kept_at: Option<u64>,
     /// Log index of the newest snapshot that was compared with the log.
     snapshot_at: u64,
+    durability: durability::NodeDurability,
     /// The member whose data this node has, if it runs from a clone or an old image.
     image_of: Option<u64>,
     /// Whether that copy has exited after a rejection.
@@ -89,6 +92,7 @@ impl Node {
             written_at: None,
             kept_at: None,
             snapshot_at: 0,
+            durability: durability::NodeDurability::default(),
             image_of: None,
             is_rejected: false,
             drill: None,
@@ -135,6 +139,8 @@ pub(crate) struct Cluster {
     copied_members: BTreeSet<u64>,
     /// The copies that have exited after a rejection, since [`Self::take_rejected`].
     rejected: Vec<u64>,
+    /// The latest entry that was found on the disks of a quorum.
+    checked_commit: Option<LogId>,
     pub(crate) crashes: u64,
     pub(crate) leaders: u64,
     pub(crate) slowest_recovery_ms: u64,
@@ -169,6 +175,7 @@ impl Cluster {
             recovery: None,
             copied_members: BTreeSet::new(),
             rejected: Vec::new(),
+            checked_commit: None,
             crashes: 0,
             leaders: 0,
             slowest_recovery_ms: 0,
@@ -206,7 +213,6 @@ impl Cluster {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.start_if_due(id, now);
             self.move_node(id, now, ms);
-            self.process_votes(now);
         }
         self.move_members(now);
         self.note_outage(now);
@@ -263,7 +269,12 @@ impl Cluster {
         {
             self.listeners.open(id, running.handle.clone(), running.service.clone());
         }
+
+        // These checks precede the disk's step, which could make a wrong claim true.
+        self.check_commit(id);
+        self.check_acknowledgements();
         self.move_disk(id, now);
+        self.check_disks(id);
         self.handle_exit(id, now);
     }
 
@@ -280,6 +291,7 @@ impl Cluster {
         if node.written_at.is_some_and(|at| at <= now) {
             process.finish_log_write();
             node.written_at = None;
+            node.durability.record_write();
         }
         if node.written_at.is_none() && process.begin_log_write() {
             let took = self.random.within(node.sync_ms.0, node.sync_ms.1 + 1);
@@ -336,6 +348,7 @@ impl Cluster {
     fn crash(&mut self, id: u64, survival: Survival, fault: FaultId) {
         let now = self.now.ms();
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.record_stop();
         let Some(process) = node.process.take() else { return };
         self.crashes += 1;
         self.stable_since = now;

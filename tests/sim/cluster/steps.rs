@@ -1,5 +1,7 @@
 //! Applies the steps of the fault plan to nodes and network.
 
+use oarlock_storage::types::Vote;
+
 use super::recovery::RecoveryCheck;
 use super::{Cluster, Node};
 use crate::disk::Survival;
@@ -178,16 +180,13 @@ impl Cluster {
         self.nodes.iter().find(|(_, node)| serves(node)).map(|(id, _)| *id)
     }
 
-    /// Reports granted votes to the oracle, and cuts the voter's power if that fault is pending.
-    pub(super) fn process_votes(&mut self, now: u64) {
-        for (node, vote) in self.common.net.take_granted() {
-            lock(&self.common.oracle).granted(node, vote);
-            if let Some((fault, away_ms)) = self.voter_crash.take() {
-                let survival = Survival::Synced;
-                self.crash(node, survival, fault);
-                self.common.coverage.mark_triggered(fault);
-                self.start_at(node, now + away_ms);
-            }
+    /// Reports a granted vote to the oracle, and cuts the voter's power if that fault is pending.
+    pub(super) fn process_vote(&mut self, node: u64, vote: Vote) {
+        lock(&self.common.oracle).granted(node, vote);
+        if let Some((fault, away_ms)) = self.voter_crash.take() {
+            self.crash(node, Survival::Synced, fault);
+            self.common.coverage.mark_triggered(fault);
+            self.start_at(node, self.now.ms() + away_ms);
         }
     }
 }

@@ -34,8 +34,8 @@ pub(crate) use ends::Socket;
 use listeners::{Listener, PendingConnect, SimConnector};
 use oarlock_core::ids::LeaseId;
 use oarlock_raft::transport::stream::Connector;
-use oarlock_storage::types::Vote;
 use pipes::Pipe;
+pub(crate) use tap::Acknowledgement;
 
 use crate::fault_coverage::{FaultCoverage, FaultId, HEALING};
 use crate::random::Random;
@@ -107,8 +107,8 @@ struct State {
     /// The latest stream, per link and purpose, on which a packet arrived.
     newest: BTreeMap<(u64, u64, u8), u64>,
     recorded: VecDeque<RecordedStream>,
-    /// Votes that nodes granted since the last [`Net::take_granted`].
-    granted: Vec<(u64, Vote)>,
+    /// What each node has acknowledged since the last [`Net::take_acknowledgements`].
+    acknowledgements: Vec<(u64, Acknowledgement)>,
     /// Lease ids of forwarded acquires. A client's retry has a new lease id; a node's retry does not.
     forwarded: BTreeSet<LeaseId>,
 }
@@ -168,7 +168,7 @@ impl Net {
             held_up: 0,
             newest: BTreeMap::new(),
             recorded: VecDeque::new(),
-            granted: Vec::new(),
+            acknowledgements: Vec::new(),
             forwarded: BTreeSet::new(),
         };
         Self { now, trace, state: Arc::new(Mutex::new(state)) }
@@ -290,9 +290,9 @@ impl Net {
         lock(&self.state).active_pipes().any(Pipe::carries_snapshot)
     }
 
-    /// Takes the votes that were granted since the last call, each with its voter.
-    pub(crate) fn take_granted(&self) -> Vec<(u64, Vote)> {
-        std::mem::take(&mut lock(&self.state).granted)
+    /// Takes the acknowledgements that were sent since the last call, each with its sender.
+    pub(crate) fn take_acknowledgements(&self) -> Vec<(u64, Acknowledgement)> {
+        std::mem::take(&mut lock(&self.state).acknowledgements)
     }
 
     /// Replays an old connection to this node over a new one that seems to come from the same peer.

@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use oarlock_raft::transport::wire::Purpose;
 
-use super::tap::Tap;
+use super::tap::{Acknowledgement, Tap};
 use super::{CLIENT_HOSTS, Delivery, HEALTHY_LINKS, PEER_PORT, RETRY_MS, RecordedStream, State};
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::trace::{Trace, hash};
@@ -181,13 +181,18 @@ impl State {
         for answer in answers {
             let Some(asked) = self.pipes.get_mut(&other) else { return };
             let is_vote = asked.tap.asks.remove(&answer.number);
+            if let Some(entries) = asked.tap.appends.remove(&answer.number)
+                && answer.is_successful_append
+            {
+                self.acknowledgements.push((node, entries));
+            }
             if let Some(fault) = asked.replay_fault {
                 self.coverage.reach("an old request answered again");
                 self.coverage.mark_triggered(fault);
             }
             if let Some(vote) = answer.vote.filter(|_| is_vote) {
                 self.coverage.reach("a vote granted");
-                self.granted.push((node, vote));
+                self.acknowledgements.push((node, Acknowledgement::Vote(vote)));
             }
         }
     }
