@@ -80,6 +80,8 @@ pub(crate) const REACHED: &[&str] = &[
     "two jobs that shared a lock",
     "a scheduled run found in the history",
     "a number drawn with WATCH",
+    "an increment acknowledged",
+    "a canceled job that has cleaned up",
     "a task taken with a blocking command",
     "a job that outlived its JWT",
     "a waiter that got its lock during a partial fault",

@@ -26,6 +26,9 @@ const CHECKED_EVERY: u64 = 16;
 /// The interval, in log entries, at which the state of a node is compared with that of the others.
 const COMPARED_EVERY: u64 = 8;
 
+/// Receives each entry of the log once, and returns a violation with the name of its check.
+type EntryObserver = Box<dyn Fn(&Entry<'_>) -> Result<(), String> + Send>;
+
 /// Counts for the report.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Counts {
@@ -46,6 +49,7 @@ pub(crate) struct Oracle {
     coverage: FaultCoverage,
     log_checks: LogOracle,
     invariants: Vec<Box<dyn Invariant>>,
+    entry_observer: Option<EntryObserver>,
     /// Hash of the events and outcomes of each entry, by its index.
     effects: BTreeMap<u64, u64>,
     /// Hash of the whole state after each entry that carried commands.
@@ -56,6 +60,8 @@ pub(crate) struct Oracle {
     violation: Option<String>,
     /// The stable time so far; see [`Invariant::stable_time_elapsed`].
     stable_ms: u64,
+    /// The time of the latest fault or leader change. It is the current time while a fault lasts.
+    pub(crate) calm_since: u64,
     /// Number of waiters after the newest entry.
     pub(crate) waiters: u64,
     /// The simulated time of the next lease, wait or lock-delay deadline, if the lease clock keeps
@@ -72,12 +78,14 @@ impl Oracle {
             coverage: coverage.clone(),
             log_checks: LogOracle::default(),
             invariants: invariants::all(coverage),
+            entry_observer: None,
             effects: BTreeMap::new(),
             states: BTreeMap::new(),
             newest: 0,
             level: 0,
             violation: None,
             stable_ms: 0,
+            calm_since: 0,
             waiters: 0,
             due_at_ms: None,
             counts: Counts::default(),
@@ -87,6 +95,11 @@ impl Oracle {
     /// Adds an invariant that holds only for one workload.
     pub(crate) fn add_invariant(&mut self, invariant: impl Invariant + 'static) {
         self.invariants.push(Box::new(invariant));
+    }
+
+    /// Shows the log to the oracle of the users. The observer must not lock this oracle.
+    pub(crate) fn observe_entries(&mut self, observer: EntryObserver) {
+        self.entry_observer = Some(observer);
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "callers make the text for this")]
@@ -173,6 +186,9 @@ impl Oracle {
         match self.log_checks.check_entry(entry.commands, entry.events, entry.outcomes) {
             Ok(reached) => reached.into_iter().for_each(|situation| self.coverage.reach(situation)),
             Err(why) => self.report_violation(format!("{why}, in entry {index}")),
+        }
+        if let Some(Err(why)) = self.entry_observer.as_ref().map(|observer| observer(entry)) {
+            self.report_violation(format!("{why}, in entry {index}"));
         }
     }
 

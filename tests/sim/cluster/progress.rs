@@ -141,7 +141,8 @@ impl Cluster {
         };
         let snapshot = self.common.net.carries_snapshot() || self.nodes.values().any(keeps);
         let (waiter, expiry) = {
-            let oracle = lock(&self.common.oracle);
+            let mut oracle = lock(&self.common.oracle);
+            oracle.calm_since = self.stable_since;
             (oracle.waiters > 0, oracle.due_at_ms.is_some_and(|due| due <= now + PENDING_MS))
         };
         self.common.coverage.set_busy(waiter, expiry, snapshot);

@@ -74,7 +74,7 @@ impl ExpiryLatency {
     }
 
     /// Unlike a renewal, a write can also shorten or remove a TTL.
-    fn written(&mut self, write: &KeyWrite, stable_ms: u64) {
+    fn written(&mut self, write: &KeyWrite<'_>, stable_ms: u64) {
         let Some(what) = self.leases.get(&write.token).copied().map(What::Lease) else { return };
         if write.ttl != NewTtl::Keep {
             self.due.remove(&what);

@@ -29,10 +29,11 @@ mod values;
 mod votes;
 mod watch;
 
+pub(crate) use lease_validity::local_validity_ms;
 pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
 use oarlock_core::command::{Command, Mutation, NewTtl, Operation};
 use oarlock_core::event::{Event, EventKind};
-use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId, Token};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Payload, SessionId, Token};
 use oarlock_core::outcome::{
     EndReason, FailedLease, Grant, LeaseEnd, Outcome, TxnOpResult, ValueInfo,
 };
@@ -73,7 +74,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the writes of transactions that have continued a grant. No event describes them.
-    pub(crate) fn key_writes(&self) -> Vec<KeyWrite> {
+    pub(crate) fn key_writes(&self) -> Vec<KeyWrite<'a>> {
         let mut writes = Vec::new();
         for (at, operation, outcome) in self.operations() {
             let (Operation::Transact(txn), Outcome::Transacted(results)) = (operation, outcome)
@@ -82,12 +83,12 @@ impl<'a> Entry<'a> {
             };
             for (op, result) in txn.ops.iter().zip(results) {
                 let TxnOpResult::Continued(token) = *result else { continue };
-                let ttl = match &op.mutation {
-                    Mutation::Put(put) => put.ttl,
-                    Mutation::Write { ttl, .. } => *ttl,
+                let (payload, ttl) = match &op.mutation {
+                    Mutation::Put(put) => (None, put.ttl),
+                    Mutation::Write { payload, ttl } => (payload.as_ref(), *ttl),
                     Mutation::Nothing | Mutation::Release => continue,
                 };
-                writes.push(KeyWrite { at, token, ttl });
+                writes.push(KeyWrite { at, token, payload, ttl });
             }
         }
         writes
@@ -125,9 +126,11 @@ impl<'a> Entry<'a> {
 }
 
 /// A change of the payload or the TTL of a grant, as Redis clients make it.
-pub(crate) struct KeyWrite {
+pub(crate) struct KeyWrite<'a> {
     pub(crate) at: LeaseTime,
     pub(crate) token: Token,
+    /// `None` if the payload stays.
+    pub(crate) payload: Option<&'a Payload>,
     pub(crate) ttl: NewTtl,
 }
 

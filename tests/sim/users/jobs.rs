@@ -1,17 +1,21 @@
 //! Jobs that use the real Rust client, with its retries, hedging, renewals and local deadline.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs, WithTerms};
+use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Fate, TtlMs, WithTerms};
 use oarlock_client::{
-    Client, Connector, Identity, LockBuilder, LockGuard, Loss, Options, tick_of_now,
+    Client, ClientError, Connector, Identity, LockBuilder, LockGuard, Loss, Options, Trust,
+    tick_of_now,
 };
+use oarlock_core::command::Mode;
 use tokio::time::{sleep, timeout};
 
-use super::oracle::{Mode, Work};
-use super::process::UserProcess;
+use super::oracle::{Hold, HoldId, Work};
+use super::process::{UserProcess, simulated_ms};
 use super::{UserEnv, jwt, sleep_ms};
 use crate::net::{API_PORT, CLUSTER_NAME};
 use crate::random::Random;
@@ -25,6 +29,9 @@ const PERIOD: Duration = Duration::from_secs(2);
 
 const LOCKS: [&str; 4] = ["work-a", "work-b", "work-c", HELD_LOCK];
 const PATIENT_LOCKS: [&str; 3] = ["work-x", "work-y", "work-z"];
+
+/// The TTL of a request that has none.
+const DEFAULT_TTL_MS: u64 = 30_000;
 
 const LONG_WAIT: Duration = Duration::from_mins(10);
 
@@ -245,7 +252,8 @@ impl JobRunner {
         let mut start = WithTerms::<AcquireManyRequest>::default();
         start.request.locks = vec![claim];
         start.request.owner = job.owner.clone().into();
-        start.request.ttl_ms = TtlMs::Ms(*self.random.pick(&[1_000, 3_000]));
+        let ttl_ms = *self.random.pick(&[1_000, 3_000]);
+        start.request.ttl_ms = TtlMs::Ms(ttl_ms);
         start.terms.once = Some(tick_of_now(PERIOD));
         let acquire = async {
             let (granted, trust) = job.client.acquire_locks(start, |_| {}).await.ok()?;
@@ -255,7 +263,7 @@ impl JobRunner {
         let sent_at = self.env.now.ms();
         if let Ok(Some(guard)) = timeout(self.draw_patience(), acquire).await {
             self.env.oracle().record_run(guard.token());
-            self.work(job, guard, sent_at).await;
+            self.work(job, guard, sent_at, ttl_ms).await;
         }
     }
 
@@ -268,18 +276,36 @@ impl JobRunner {
 
     /// Runs a job with a short TTL, which may give up or cancel its wait.
     async fn run_impatient(&mut self, job: &Job) {
-        let ttl = Duration::from_secs(*self.random.pick(&[1, 3, 8]));
+        let ttl_ms = *self.random.pick(&[1_000, 3_000, 8_000]);
         let wait = *self.random.pick(&[Duration::ZERO, Duration::from_secs(2), LONG_WAIT]);
-        let mut request = job.request().ttl(ttl).wait(wait);
+        let mut request = job.request().ttl(Duration::from_millis(ttl_ms)).wait(wait);
         if self.random.per_mille(200) {
             request = request.holder(&job.owner);
         }
 
         let sent_at = self.env.now.ms();
-        if let Ok(Ok(guard)) = timeout(self.draw_patience(), request.acquire()).await
-            && self.work(job, guard, sent_at).await.is_some()
-        {
-            self.env.coverage.reach("a job that lost its lock");
+        let result = timeout(self.draw_patience(), request.acquire()).await;
+        let is_canceled = result.is_err();
+        match result {
+            Ok(Ok(guard)) => {
+                if self.work(job, guard, sent_at, ttl_ms).await.is_some() {
+                    self.env.coverage.reach("a job that lost its lock");
+                }
+            }
+            Ok(Err(error)) if is_definite_rejection(&error) => {
+                self.env.oracle().check_finished(&job.owner);
+            }
+            Ok(Err(_)) | Err(_) => {}
+        }
+
+        // A fault can make the cleanup fail, and so can the expiry of a JWT.
+        job.client.given_back().await;
+        let mut oracle = self.env.oracle();
+        if oracle.is_calm_since(sent_at) && job.jwt_expired_at.is_none() {
+            oracle.check_finished(&job.owner);
+            if is_canceled {
+                self.env.coverage.reach("a canceled job that has cleaned up");
+            }
         }
     }
 
@@ -301,24 +327,19 @@ impl JobRunner {
             Err(error) => return self.env.oracle().report_unavailable(&job.owner, &error),
         };
         self.env.oracle().check_turn(&job.owner);
-        if let Some(loss) = self.work(job, guard, sent_at).await {
+        if let Some(loss) = self.work(job, guard, sent_at, DEFAULT_TTL_MS).await {
             self.env.oracle().report_unavailable(&job.owner, &loss);
         }
     }
 
     /// Works under the lock, and releases it. Returns the loss that has ended the work, if any.
-    async fn work(&self, job: &Job, guard: LockGuard, sent_at: u64) -> Option<Loss> {
+    async fn work(&self, job: &Job, guard: LockGuard, sent_at: u64, ttl_ms: u64) -> Option<Loss> {
         if !guard.is_held() {
             self.env.oracle().report(format!("late grant: {} has got a lost lock", job.owner));
         }
-        let mut work = Vec::new();
-        for lease in guard.leases() {
-            work.push(Work::start(&self.env.oracle, &lease.lock, &job.owner, job.mode, sent_at));
-            // Shared holders start to work in any order.
-            if job.mode == Mode::Exclusive {
-                self.env.oracle().check_token(&lease.lock, lease.token);
-            }
-        }
+        let holds = self.accept_grants(job, &guard, sent_at, ttl_ms)?;
+        self.believe(&holds, guard.trust());
+        let work: Vec<_> = holds.iter().map(|hold| Work::start(&self.env.oracle, *hold)).collect();
         if work.len() > 1 {
             self.env.coverage.reach("a job with several locks");
         }
@@ -326,21 +347,67 @@ impl JobRunner {
         let loss = tokio::select! {
             biased;
             loss = guard.lost() => Some(loss),
+            never = self.check_renewals(&holds, &guard) => match never {},
             () = until_stopping(&self.env) => None,
             () = run_steps(&work, job.work) => None,
         };
-        if matches!(loss, Some(Loss::NotRenewed(_))) {
+        match loss {
             // The work may take until the local deadline to stop.
-            sleep(guard.trust().left().unwrap_or_default()).await;
+            Some(Loss::NotRenewed(_)) => sleep(guard.trust().left().unwrap_or_default()).await,
+            Some(_) => holds.iter().for_each(|hold| self.env.oracle().check_loss(*hold)),
+            None => {}
         }
         drop(work);
 
         if loss.is_none() && job.jwt_expired_at.is_some_and(|at| at < self.env.now.ms()) {
             self.env.coverage.reach("a job that outlived its JWT");
         }
-        let _any_result = guard.release().await;
+        holds.iter().for_each(|hold| self.env.oracle().start_release(*hold, false));
+        if guard.release().await.is_ok() {
+            holds.iter().for_each(|hold| self.env.oracle().check_released(*hold));
+        }
         loss
     }
+
+    /// Finds the grant of each lock in the log, with the parameters that the job has requested and
+    /// the fencing token that it has received.
+    fn accept_grants(
+        &self,
+        job: &Job,
+        guard: &LockGuard,
+        sent_at: u64,
+        ttl_ms: u64,
+    ) -> Option<Vec<HoldId>> {
+        let mut holds = Vec::new();
+        for (position, lock) in job.locks.iter().enumerate() {
+            let lease = guard.leases().get(position).filter(|lease| lease.lock == *lock);
+            let is_requested = |Hold { holder, grant, .. }: &Hold| {
+                lease.is_some_and(|lease| lease.token == grant.token.0)
+                    && (holder, grant.mode, grant.ttl_ms) == (&job.owner, job.mode, Some(ttl_ms))
+            };
+            holds.push(self.env.oracle().accept_grant(&job.owner, lock, sent_at, is_requested)?);
+        }
+        Some(holds)
+    }
+
+    async fn check_renewals(&self, holds: &[HoldId], guard: &LockGuard) -> Infallible {
+        let mut renewals = guard.renewals();
+        while let Some(trust) = renewals.next().await {
+            self.believe(holds, trust);
+        }
+        pending().await
+    }
+
+    fn believe(&self, holds: &[HoldId], trust: Trust) {
+        let until = trust.until().map_or(u64::MAX, simulated_ms);
+        holds.iter().for_each(|hold| self.env.oracle().believe(*hold, until));
+    }
+}
+
+/// Whether the error says that the lock was not available, and that the acquire had no effect.
+fn is_definite_rejection(error: &ClientError) -> bool {
+    let ClientError::Refused(problem) = error else { return false };
+    problem.status == 409 && problem.outcome == Fate::NotDone
 }
 
 impl Job {

@@ -8,7 +8,7 @@
 //!  counters ┤
 //!  queues ──┤
 //!  visitors ┤
-//!  admin ───┘        what they saw ─> oracle
+//!  admin ───┘        what they saw ─> oracle <─ the log
 //! ```
 //!
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
@@ -125,7 +125,7 @@ impl Users {
             now: cluster.now.clone(),
             net: common.net.clone(),
             coverage: common.coverage.clone(),
-            oracle: Arc::new(Mutex::new(UserOracle::new(cluster))),
+            oracle: UserOracle::start(cluster),
             nodes,
             auth_required: common.auth_required,
             timeouts_ms: mix.timeouts_ms.clone(),
@@ -184,6 +184,10 @@ impl Users {
         }
         for _ in 0..*self.random.pick(&[0, 0, 3]) {
             let counter = counters::draw_numbers(self.connection(), self.random.fork());
+            self.scripts.spawn(counter);
+        }
+        for _ in 0..*self.random.pick(&[0, 1, 3]) {
+            let counter = counters::increment(self.connection(), self.random.fork());
             self.scripts.spawn(counter);
         }
         if self.random.per_mille(QUEUE_PER_MILLE) {

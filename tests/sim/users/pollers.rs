@@ -5,11 +5,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, SendError};
-use super::oracle::{Mode, Work};
+use super::oracle::{HoldId, Work};
 use super::recipes::Recipe;
 use super::wire::{Request, Response};
 use super::writers::{Register, read_version, write_version};
 use super::{UserEnv, sleep_ms};
+use crate::invariants::local_validity_ms;
 use crate::random::Random;
 
 /// The range of the time between two polls, and of the work under the lock.
@@ -22,8 +23,8 @@ const LONG_WORK_MS: u64 = 5_000;
 const LONG_WORK_PER_MILLE: u64 = 50;
 const RENEWAL_PER_MILLE: u64 = 250;
 
-/// The nodes agree on the wall-clock time, which some recipes use, only within a second.
-const DEADLINE_MARGIN_MS: u64 = 1_500;
+/// The nodes agree on the wall-clock time, which Symfony uses, only within a second.
+const WALL_CLOCK_MARGIN_MS: u64 = 1_500;
 
 /// Probability, per mille, that a holder dies, so that an operator releases its lock by name.
 const DEATH_PER_MILLE: u64 = 400;
@@ -39,6 +40,14 @@ const GIVE_UP_PER_MILLE: u64 = 500;
 /// Probability, per mille, that a poller checks that its release has had an effect.
 const READ_BACK_PER_MILLE: u64 = 300;
 
+/// The id of a holder has this prefix, and ends with a period.
+const ID_PREFIX: &str = "poller-";
+
+/// Returns the first id of a holder in a text.
+pub(super) fn poller_id_in(text: &str) -> Option<&str> {
+    text[text.find(ID_PREFIX)?..].split_inclusive('.').next()
+}
+
 pub(super) struct Poller {
     recipe: Recipe,
     /// The start of the ids of its holders.
@@ -53,7 +62,7 @@ pub(super) struct Poller {
 
 impl Poller {
     pub(super) fn new(recipe: Recipe, number: u64, connection: Connection, random: Random) -> Self {
-        let name = format!("poller-{number}-");
+        let name = format!("{ID_PREFIX}{number}-");
         let env = connection.env.clone();
         Self { recipe, name, holders: 0, has_late_acquire: false, connection, env, random }
     }
@@ -73,20 +82,37 @@ impl Poller {
         }
         let id = format!("{}{}.", self.name, self.holders);
         let sent_at = self.env.now.ms();
-        let Some(response) = self.acquire(&id).await else { return };
-        let Some(handle) = self.recipe.handle_in(&response, &id) else {
+        let response = self.acquire(&id).await;
+        let handle = response.as_ref().and_then(|response| self.recipe.handle_in(response, &id));
+        let lock = self.recipe.lock();
+        if handle.is_none() && !self.has_late_acquire && !reuses_id {
+            self.env.oracle().record_rejection(&lock, &id);
+        }
+        let Some(response) = response else { return };
+        let Some(handle) = handle else {
+            if self.recipe.is_held(&response) {
+                self.env.oracle().check_held(&lock, sent_at);
+            }
             return self.release_orphan(&response).await;
         };
 
+        let is_own = |hold: &_| self.recipe.is_hold_of(hold, &id, &handle, &response);
+        let Some(hold) = self.env.oracle().accept_grant(&id, &lock, sent_at, is_own) else {
+            return;
+        };
         self.env.coverage.reach(self.recipe.grant_situation());
         if self.has_late_acquire {
             self.env.coverage.reach("a grant to a resent acquire");
         }
-        self.work(&id, &handle, sent_at).await;
-        let is_released = self.release(&handle).await;
+        self.work(hold, &id, &handle, sent_at).await;
+        if !self.release(Some(hold), &handle).await {
+            return;
+        }
+
+        self.env.oracle().check_released(hold);
         // A late copy of any acquire with this id can take the lock again.
         let may_be_acquired_again = self.has_late_acquire || reuses_id;
-        if is_released && !may_be_acquired_again && self.random.per_mille(READ_BACK_PER_MILLE) {
+        if !may_be_acquired_again && self.random.per_mille(READ_BACK_PER_MILLE) {
             self.check_release(&id, &handle).await;
         }
     }
@@ -121,12 +147,12 @@ impl Poller {
         timeout(delay, sending).await.unwrap_or(Err(SendError::Unknown))
     }
 
-    async fn work(&mut self, id: &str, handle: &str, sent_at: u64) {
+    async fn work(&mut self, hold: HoldId, id: &str, handle: &str, sent_at: u64) {
+        self.env.oracle().believe(hold, self.deadline(sent_at));
         if self.time_left(sent_at).is_zero() {
             return;
         }
-        let _work =
-            Work::start(&self.env.oracle, &self.recipe.lock(), id, Mode::Exclusive, sent_at);
+        let _work = Work::start(&self.env.oracle, hold);
         if self.recipe == Recipe::Terraform {
             return self.apply(id).await;
         }
@@ -145,11 +171,10 @@ impl Poller {
             match timeout(self.time_left(renewed_at), self.connection.send(&renewal)).await {
                 Ok(Ok(response)) if self.recipe.is_renewed(&response) => {
                     renewed_at = renewal_sent_at;
+                    self.env.oracle().believe(hold, self.deadline(renewed_at));
                 }
                 Ok(Ok(response)) if self.recipe.is_lost(&response) => {
-                    let why =
-                        format!("early loss: {id} lost {} within its TTL", self.recipe.lock());
-                    return self.env.oracle().report(why);
+                    return self.env.oracle().check_loss(hold);
                 }
                 _ => return,
             }
@@ -157,12 +182,19 @@ impl Poller {
         }
     }
 
-    /// Returns the time until the local deadline of a lease that was requested or renewed at
-    /// `sent_at`.
+    /// Returns the local deadline of a lease that was requested or renewed at `sent_at`.
+    fn deadline(&self, sent_at: u64) -> u64 {
+        match self.recipe.ttl_ms() {
+            None => u64::MAX,
+            Some(ttl_ms) if self.recipe == Recipe::Symfony => {
+                sent_at + ttl_ms - WALL_CLOCK_MARGIN_MS
+            }
+            Some(ttl_ms) => sent_at + local_validity_ms(ttl_ms),
+        }
+    }
+
     fn time_left(&self, sent_at: u64) -> Duration {
-        let Some(ttl_ms) = self.recipe.ttl_ms() else { return Duration::MAX };
-        let deadline = sent_at + ttl_ms - DEADLINE_MARGIN_MS;
-        Duration::from_millis(deadline.saturating_sub(self.env.now.ms()))
+        Duration::from_millis(self.deadline(sent_at).saturating_sub(self.env.now.ms()))
     }
 
     /// Reads the state of Terraform, and writes newer ones under the lock.
@@ -179,26 +211,30 @@ impl Poller {
     }
 
     /// Releases the lock, and returns whether a node has confirmed that the holder no longer has it.
-    async fn release(&mut self, handle: &str) -> bool {
+    /// An orphan has no `hold`, because no client has relied on it.
+    async fn release(&mut self, hold: Option<HoldId>, handle: &str) -> bool {
+        let by_handle = self.recipe.release_by_handle(handle);
         let by_name = self.recipe.release_by_name(handle);
-        match (self.recipe.release_by_handle(handle), by_name) {
-            // lockgate sends its release only once, and reports a failure with the status 200.
-            (Some(by_handle), _) if self.recipe == Recipe::Lockgate => {
-                let Ok(response) = self.connection.send(&by_handle).await else { return false };
-                return response.json("/err") == "" || self.recipe.is_lost(&response);
-            }
-            (Some(_), Some(by_name)) if self.random.per_mille(DEATH_PER_MILLE) => {
-                self.release_by_name(&by_name).await;
-            }
-            (Some(by_handle), _) => {
-                self.connection.send_until(&by_handle, Response::is_decided).await;
-            }
-            (None, by_name) => self.release_by_name(&by_name.expect("a release by name")).await,
+        let by_name =
+            by_name.filter(|_| by_handle.is_none() || self.random.per_mille(DEATH_PER_MILLE));
+        if let Some(hold) = hold {
+            self.env.oracle().start_release(hold, by_name.is_some());
         }
+        if let Some(by_name) = by_name {
+            return self.release_by_name(&by_name).await;
+        }
+
+        let by_handle = by_handle.expect("each recipe has a release");
+        if self.recipe == Recipe::Lockgate {
+            // lockgate sends its release only once, and reports a failure with the status 200.
+            let Ok(response) = self.connection.send(&by_handle).await else { return false };
+            return response.json("/err") == "" || self.recipe.is_lost(&response);
+        }
+        self.connection.send_until(&by_handle, Response::is_decided).await;
         true
     }
 
-    /// Checks that a holder whose release is confirmed no longer has the lock.
+    /// Checks that a read no longer shows a holder whose release is confirmed.
     async fn check_release(&mut self, id: &str, handle: &str) {
         let inspect = self.recipe.inspect(handle);
         let response = self.connection.send_until(&inspect, Response::is_success).await;
@@ -210,8 +246,8 @@ impl Poller {
     }
 
     /// Sends a release until it has a definite response or the library gives up, and tells the
-    /// oracle about each copy.
-    async fn release_by_name(&mut self, request: &Request) {
+    /// oracle about each copy. Returns whether it has a definite response.
+    async fn release_by_name(&mut self, request: &Request) -> bool {
         loop {
             let mut copy = None;
             let record = |delivery| {
@@ -220,11 +256,11 @@ impl Poller {
             if let Ok(response) = self.connection.send_by_name(request, record).await {
                 self.env.oracle().record_answer(copy.expect("the request was sent"));
                 if response.is_decided() {
-                    return;
+                    return true;
                 }
             }
             if self.recipe == Recipe::Spring && self.random.per_mille(GIVE_UP_PER_MILLE) {
-                return;
+                return false;
             }
             Connection::back_off().await;
         }
@@ -251,7 +287,7 @@ impl Poller {
         if let Some(request) = self.recipe.release_by_name("") {
             self.release_by_name(&request).await;
         } else {
-            self.release(&rejection.text("/existingLock/id")).await;
+            self.release(None, &rejection.text("/existingLock/id")).await;
         }
     }
 }

@@ -18,6 +18,11 @@ use crate::trace::{lock, wall_ms};
 /// The time for which a host has been up when the run starts.
 const UPTIME: Duration = Duration::from_hours(1);
 
+/// Converts a client's time since boot to the simulated time.
+pub(super) fn simulated_ms(since_boot: Duration) -> u64 {
+    since_boot.saturating_sub(UPTIME).as_millis() as u64
+}
+
 pub(super) struct UserProcess {
     /// `None` only while the process is dropped.
     runtime: Option<Runtime>,

@@ -1,8 +1,10 @@
 //! The requests with which the supported libraries acquire and release a lock. Each recipe has a
 //! lock of its own.
 
+use oarlock_core::command::Mode;
 use serde_json::{Value, json};
 
+use super::oracle::Hold;
 use super::wire::{Request, Response};
 
 /// The TTL that Redis clients choose, and the fixed one of lockgate.
@@ -135,6 +137,38 @@ impl Recipe {
         (!handle.is_empty()).then_some(handle)
     }
 
+    /// Whether the hold is that of the holder `id`, which has got this response and this handle.
+    pub(super) fn is_hold_of(
+        self,
+        hold: &Hold,
+        id: &str,
+        handle: &str,
+        response: &Response,
+    ) -> bool {
+        let token = response.token.or(response.json("/token").as_u64());
+        let is_holder = match self {
+            // Its requests do not name the holder.
+            Self::Lockgate => handle.replace('-', "").parse() == Ok(hold.grant.lease_id),
+            _ => hold.holder == id,
+        };
+        is_holder
+            && hold.grant.mode == Mode::Exclusive
+            && hold.grant.ttl_ms == self.ttl_ms()
+            && token.is_none_or(|token| token == hold.grant.token.0)
+    }
+
+    /// Whether a response that does not grant the lock says that another client has it. lockgate
+    /// also says so after an error.
+    pub(super) fn is_held(self, response: &Response) -> bool {
+        match self {
+            Self::Lockgate => false,
+            Self::Terraform => response.status == 423,
+            Self::Tracker => response.body.contains("existingLock"),
+            Self::Curl => response.status == 409,
+            _ => response.is_success(),
+        }
+    }
+
     /// Returns the renewal, if the library has one.
     pub(super) fn renew(self, handle: &str) -> Option<Request> {
         let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
@@ -256,8 +290,12 @@ impl Recipe {
 
 /// Returns the name of a listed lock without the prefix of its protocol, if users work under it.
 pub(super) fn work_lock_name(listed: &Value) -> Option<&str> {
-    let path = listed["lock"].as_str().expect("`lock` is a string");
-    let name = path.rsplit('/').next().unwrap_or(path);
-    // Stored data is listed as a held lock too.
-    (name.starts_with("work-") && !path.starts_with("terraform-state/")).then_some(name)
+    let name = short_name(listed["lock"].as_str().expect("`lock` is a string"))?;
+    name.starts_with("work-").then_some(name)
+}
+
+/// Returns the name of a lock without the prefix of its protocol.
+pub(super) fn short_name(path: &str) -> Option<&str> {
+    // Terraform's state is stored in a lock that would have the same short name as its real lock.
+    path.rsplit('/').next().filter(|_| !path.starts_with("terraform-state/"))
 }

@@ -8,6 +8,10 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
 use crate::net::{API_PORT, REDIS_PORT, Socket};
 
+/// The status of a Redis error from which a client cannot tell whether its command was applied, or
+/// that no correct command should get.
+pub(super) const UNDOCUMENTED_ERROR: u16 = 599;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
     /// `target` has the method and the path, such as `GET /readyz`.
@@ -21,6 +25,8 @@ pub(super) enum Request {
 pub(super) struct Response {
     pub(super) status: u16,
     pub(super) body: String,
+    /// The fencing token in the header `Oarlock-Token`.
+    pub(super) token: Option<u64>,
 }
 
 impl Response {
@@ -30,7 +36,9 @@ impl Response {
 
     /// Whether the request may have been applied, or may still be, although it has not succeeded.
     pub(super) fn is_unknown(&self) -> bool {
-        self.status == 504 || self.json("/outcome") == "unknown"
+        // Only the native API states the outcome in the body.
+        let outcome = self.json("/outcome");
+        outcome == "unknown" || (outcome.is_null() && self.status == 504)
     }
 
     /// Whether a retry would not change the result.
@@ -123,16 +131,18 @@ async fn read_http(socket: &mut BufReader<Socket>) -> io::Result<(Response, bool
     let status = read_line(socket).await?[9..12].parse().expect("the status parses");
     let mut length = 0;
     let mut stays_open = true;
+    let mut token = None;
     loop {
         let line = read_line(socket).await?.to_ascii_lowercase();
         match line.split_once(": ") {
             Some(("content-length", value)) => length = value.parse().expect("the length parses"),
             Some(("connection", "close")) => stays_open = false,
+            Some(("oarlock-token", value)) => token = value.parse().ok(),
             Some((name, _)) => assert_ne!(name, "transfer-encoding", "no response is a stream"),
             None => break,
         }
     }
-    Ok((Response { status, body: read_text(socket, length).await? }, stays_open))
+    Ok((Response { status, body: read_text(socket, length).await?, token }, stays_open))
 }
 
 /// Reads this many replies. An array counts as its last element.
@@ -154,15 +164,17 @@ async fn read_redis(socket: &mut BufReader<Socket>, mut replies: usize) -> io::R
         }
     }
 
-    let Some(error) = error else { return Ok(Response { status: 200, body }) };
+    let Some(error) = error else { return Ok(Response { status: 200, body, token: None }) };
     let status = match error.split(' ').next() {
         Some("NOAUTH" | "WRONGPASS") => 401,
         Some("NOPERM") => 403,
         Some("LOADING") => 503,
         _ if error.contains("quota") => 429,
-        _ => 504,
+        _ if error.starts_with("ERR a value must be at most") => 413,
+        _ if error.starts_with("ERR the outcome is unknown") => 504,
+        _ => UNDOCUMENTED_ERROR,
     };
-    Ok(Response { status, body: error })
+    Ok(Response { status, body: error, token: None })
 }
 
 async fn read_line(socket: &mut BufReader<Socket>) -> io::Result<String> {

@@ -139,8 +139,10 @@ pub(super) async fn write_version(
     loop {
         let sent_at = env.now.ms();
         let mut copy = None;
-        let record =
-            |delivery| copy = Some(env.oracle().record_copy(target, Some(version), delivery));
+        let record = |delivery| {
+            env.oracle().record_attempt(&name, version);
+            copy = Some(env.oracle().record_copy(target, Some(version), delivery));
+        };
         if let Ok(response) = connection.send_by_name(&request, record).await {
             let copy = copy.expect("the request was sent");
             if response.is_unknown() {
@@ -150,6 +152,8 @@ pub(super) async fn write_version(
             }
             if response.is_success() {
                 env.oracle().record_write(&name, lock_id, version, sent_at);
+            } else if !response.is_unknown() {
+                env.oracle().record_rejected_attempt(&name, version);
             }
             if response.is_decided() {
                 return response.is_success();

@@ -68,10 +68,7 @@ impl UserOracle {
         let now = self.now.ms();
         for (owner, waiter) in &self.queues.waiters {
             if now > waiter.started_at + IDLE_MS_MAX
-                && self
-                    .holders
-                    .idle_since(waiter.lock)
-                    .is_some_and(|since| now > since + IDLE_MS_MAX)
+                && self.idle_since(waiter.lock).is_some_and(|since| now > since + IDLE_MS_MAX)
             {
                 self.report(format!(
                     "availability: {owner} waits for the idle lock {}",

@@ -3,7 +3,7 @@
 //! Such a request acts on whatever has that name until its client gets a response, or until the
 //! node can see that the client has disconnected. It may therefore harm a grant or a write that was
 //! requested before that moment, but no later one. If the node cannot see the disconnect, there is
-//! no limit.
+//! no limit. In any case, each copy of the request takes effect only once.
 
 use super::UserOracle;
 use crate::net::Delivery;
@@ -12,11 +12,28 @@ use crate::net::Delivery;
 /// rejects one that takes 50 ms longer than usual.
 const FORWARDING_MS: u64 = 100;
 
+/// The copies of all requests that have only a name, and the effects that they have had.
+#[derive(Default)]
+pub(super) struct RequestCopies {
+    copies: Vec<RequestCopy>,
+    effects: Vec<CopyEffect>,
+}
+
+/// The end of a grant, or the return of an old version, which only a [`RequestCopy`] can explain.
+struct CopyEffect {
+    targets: Vec<String>,
+    version: Option<u64>,
+    /// When the acquire or the write that it has undone was sent.
+    victim_sent_at: u64,
+    seen_at: u64,
+}
+
 /// One copy of a request that has only a name.
-pub(super) struct RequestCopy {
+struct RequestCopy {
     target: String,
     /// The version that it writes. A release has none.
     version: Option<u64>,
+    sent_at: u64,
     delivery: Delivery,
     /// The time of its response, or `u64::MAX` if it can take effect after that response.
     answered_at: Option<u64>,
@@ -31,6 +48,61 @@ impl RequestCopy {
         let disconnected_at = self.delivery.disconnect_visible_at().map(|at| at + FORWARDING_MS);
         self.answered_at.or(disconnected_at).unwrap_or(u64::MAX)
     }
+
+    fn may_cause(&self, effect: &CopyEffect) -> bool {
+        self.version == effect.version
+            && effect.targets.contains(&self.target)
+            && self.sent_at <= effect.seen_at
+            && self.is_harmless_from() > effect.victim_sent_at
+    }
+}
+
+impl RequestCopies {
+    /// Whether the manual allows a copy to end a grant that was requested at `victim_sent_at`.
+    pub(super) fn explain_release(
+        &mut self,
+        lock: &str,
+        victim_sent_at: u64,
+        seen_at: u64,
+    ) -> bool {
+        let targets = vec![lock.to_owned()];
+        self.explain(CopyEffect { targets, version: None, victim_sent_at, seen_at })
+    }
+
+    /// Whether the manual allows a copy to put this version back after a write that was sent at
+    /// `victim_sent_at`.
+    pub(super) fn explain_version(
+        &mut self,
+        targets: [&str; 2],
+        version: u64,
+        victim_sent_at: u64,
+        seen_at: u64,
+    ) -> bool {
+        let (targets, version) = (targets.map(str::to_owned).to_vec(), Some(version));
+        // Several reads can show one effect.
+        let is_known = self.effects.iter().any(|known| {
+            known.targets == targets && known.version == version && known.seen_at >= victim_sent_at
+        });
+        is_known || self.explain(CopyEffect { targets, version, victim_sent_at, seen_at })
+    }
+
+    /// Records an effect, and returns whether a copy is left for it.
+    ///
+    /// The log does not show which copy has caused an effect. Each effect therefore takes the copy
+    /// that becomes harmless first, which leaves the others for later effects. That time is known
+    /// only in hindsight, so the assignment starts over for each new effect.
+    fn explain(&mut self, effect: CopyEffect) -> bool {
+        let mut unused: Vec<&RequestCopy> = self.copies.iter().collect();
+        unused.sort_by_cached_key(|copy| copy.is_harmless_from());
+
+        self.effects.push(effect);
+        let mut is_explained = false;
+        for effect in &self.effects {
+            let cause = unused.iter().position(|copy| copy.may_cause(effect));
+            is_explained = cause.map(|position| unused.remove(position)).is_some();
+        }
+        is_explained
+    }
 }
 
 impl UserOracle {
@@ -42,29 +114,56 @@ impl UserOracle {
         delivery: Delivery,
     ) -> CopyId {
         self.trace.note_text("by name", &format!("{target} {version:?}"));
-        self.copies.push(RequestCopy {
+        self.by_name.copies.push(RequestCopy {
             target: target.to_owned(),
             version,
+            sent_at: self.now.ms(),
             delivery,
             answered_at: None,
         });
-        CopyId(self.copies.len() - 1)
+        CopyId(self.by_name.copies.len() - 1)
     }
 
     pub(crate) fn record_answer(&mut self, copy: CopyId) {
-        self.copies[copy.0].answered_at = Some(self.now.ms());
+        self.by_name.copies[copy.0].answered_at = Some(self.now.ms());
     }
 
     /// Records that a node has reported an unknown outcome of a write, which can then still undo
     /// the next one.
     pub(crate) fn record_unknown_outcome(&mut self, copy: CopyId) {
-        self.copies[copy.0].answered_at = Some(u64::MAX);
+        self.by_name.copies[copy.0].answered_at = Some(u64::MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns releases that were all sent at time 0, and whose closes never arrive.
+    fn releases(count: usize) -> RequestCopies {
+        let release = || RequestCopy {
+            target: "lock".to_owned(),
+            version: None,
+            sent_at: 0,
+            delivery: Delivery::default(),
+            answered_at: None,
+        };
+        let copies = std::iter::repeat_with(release).take(count).collect();
+        RequestCopies { copies, effects: Vec::new() }
     }
 
-    /// Whether the manual allows a copy to harm a request that was sent at this time.
-    pub(super) fn may_be_harmed(&self, target: &str, version: Option<u64>, sent_at: u64) -> bool {
-        let mut copies =
-            self.copies.iter().filter(|copy| copy.target == target && copy.version == version);
-        copies.any(|copy| copy.is_harmless_from() > sent_at)
+    #[test]
+    fn late_release_explains_the_end_of_only_one_grant() {
+        let mut copies = releases(1);
+        assert!(copies.explain_release("lock", 100, 200));
+        assert!(!copies.explain_release("lock", 300, 400));
+    }
+
+    #[test]
+    fn answered_retry_leaves_its_first_copy_for_a_later_grant() {
+        let mut copies = releases(2);
+        assert!(copies.explain_release("lock", 0, 10));
+        copies.copies[1].answered_at = Some(20);
+        assert!(copies.explain_release("lock", 100, 200));
     }
 }

@@ -1,18 +1,26 @@
 //! P4 and P8, as users see them: after all clients have gone, every queue empties and every lock
-//! for their work becomes free. A TTL would hide a release without effect from this check, so the
-//! pollers also read their releases back.
+//! for their work becomes free. TTLs would hide from this check what a live client leaves behind, so
+//! each job is also checked against the log as soon as it has finished.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::UserOracle;
+use crate::trace::lock;
 use crate::users::recipes::{Recipe, work_lock_name};
 
+/// The time for which a finished job is checked. A copy of its acquire that is delayed beyond the
+/// retention of its request id counts as a new request.
+const FINISHED_MS: u64 = 50_000;
+
 #[derive(Default)]
+
 pub(super) struct Leftovers {
     /// For each lock without a TTL, the holders whose acquires had an unknown outcome.
     allowed: BTreeMap<String, Vec<String>>,
+    /// The jobs that must have no lease any more, and since when.
+    finished: BTreeMap<String, u64>,
     /// The offending locks of the latest listing.
     listed: Vec<String>,
 }
@@ -24,6 +32,29 @@ impl Leftovers {
 }
 
 impl UserOracle {
+    /// Whether there has been no fault and no leader change since this time.
+    pub(crate) fn is_calm_since(&self, at: u64) -> bool {
+        lock(&self.run_oracle).calm_since < at
+    }
+
+    /// Checks that a job neither holds a lock nor waits for one, now or later.
+    pub(crate) fn check_finished(&mut self, owner: &str) {
+        if let Some(lock) = self.holds.lock_of(owner) {
+            self.report(format!("leftover: {owner} has finished, but has a lease of {lock}"));
+        }
+        self.leftovers.finished.insert(owner.to_owned(), self.now.ms());
+    }
+
+    /// Checks a client that the log has just queued or granted a lock.
+    pub(super) fn check_not_finished(&self, lock: &str, owner: &str) -> Result<(), String> {
+        match self.leftovers.finished.get(owner) {
+            Some(at) if self.now.ms() < at + FINISHED_MS => {
+                Err(format!("leftover: {owner} finished at {at} ms, but gets a lease of {lock}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Allows the lock to stay held, by this holder.
     pub(crate) fn allow_leftover(&mut self, lock: String, holder: &str) {
         self.leftovers.allowed.entry(lock).or_default().push(holder.to_owned());

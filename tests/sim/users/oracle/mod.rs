@@ -1,33 +1,43 @@
-//! The oracle of the users. It reads no state of a node, and knows only what the clients saw:
+//! The oracle of the users. It checks what each client is told and believes, at that moment, against
+//! the log, which `holds` summarizes:
 //!
 //! | Module | Promise |
 //! |---|---|
-//! | `exclusion` | Protected work never overlaps, and fencing tokens increase. |
+//! | `beliefs` | A grant is in the log, and lasts until its client's local deadline. |
+//! | `exclusion` | Protected work never overlaps. |
+//! | `rejections` | "Held" and "not applied" are true. |
+//! | `effects` | A write is applied as often as its responses allow. |
 //! | `versions` | No earlier request undoes an acknowledged write. |
 //! | `availability` | A job that can reach a working quorum keeps its lock and its queue position. |
 //! | `runs` | The history shows no success for a job that did not run. |
 //! | `tasks` | No task disappears from a queue before it has run. |
-//! | `leftovers` | In the end, nothing is held or queued for a client that has gone. |
+//! | `leftovers` | Nothing is held or queued for a client that has finished or gone. |
 //!
-//! The first two have the limits in `late_requests`, for which the network tells when a node could
-//! see a disconnect.
+//! `beliefs`, `exclusion` and `versions` have the limits in `late_requests`, for which the network
+//! tells when a node could see a disconnect.
 
 mod availability;
+mod beliefs;
+mod effects;
 mod exclusion;
+mod holds;
 mod late_requests;
 mod leftovers;
+mod rejections;
 mod runs;
 mod tasks;
 mod versions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-pub(super) use exclusion::{Mode, Work};
+pub(super) use exclusion::Work;
+pub(super) use holds::{Hold, HoldId};
 
-use super::wire::{Request, Response};
+use super::wire::{Request, Response, UNDOCUMENTED_ERROR};
 use crate::cluster::Cluster;
 use crate::fault_coverage::FaultCoverage;
+use crate::invariants::Entry;
 use crate::oracle::Oracle;
 use crate::trace::{Now, Trace, lock};
 
@@ -37,8 +47,15 @@ pub(super) struct UserOracle {
     coverage: FaultCoverage,
     /// The oracle of the run, which keeps the first violation.
     run_oracle: Arc<Mutex<Oracle>>,
-    holders: exclusion::Holders,
-    copies: Vec<late_requests::RequestCopy>,
+    holds: holds::Holds,
+    beliefs: BTreeMap<HoldId, beliefs::Belief>,
+    workers: exclusion::Workers,
+    /// The lock and the id of each poller whose acquire was not applied.
+    rejected: BTreeSet<(String, String)>,
+    counters: BTreeMap<String, effects::Counter>,
+    by_name: late_requests::RequestCopies,
+    /// The copies of each write that may have been applied, by register and version.
+    attempts: BTreeMap<(String, u64), u64>,
     writes: Vec<versions::AcknowledgedWrite>,
     /// The numbers that clients have drawn, by key.
     numbers: BTreeSet<(&'static str, u64)>,
@@ -52,14 +69,29 @@ pub(super) struct UserOracle {
 }
 
 impl UserOracle {
-    pub(super) fn new(cluster: &Cluster) -> Self {
+    /// Creates an oracle that receives the log of the cluster.
+    pub(super) fn start(cluster: &Cluster) -> Arc<Mutex<Self>> {
+        let oracle = Arc::new(Mutex::new(Self::new(cluster)));
+        let observer = Arc::downgrade(&oracle);
+        lock(&cluster.common.oracle).observe_entries(Box::new(move |entry| {
+            observer.upgrade().map_or(Ok(()), |oracle| lock(&oracle).applied(entry))
+        }));
+        oracle
+    }
+
+    fn new(cluster: &Cluster) -> Self {
         Self {
             now: cluster.now.clone(),
             trace: cluster.common.trace.clone(),
             coverage: cluster.common.coverage.clone(),
             run_oracle: Arc::clone(&cluster.common.oracle),
-            holders: exclusion::Holders::default(),
-            copies: Vec::new(),
+            holds: holds::Holds::default(),
+            beliefs: BTreeMap::new(),
+            workers: exclusion::Workers::default(),
+            rejected: BTreeSet::new(),
+            counters: BTreeMap::new(),
+            by_name: late_requests::RequestCopies::default(),
+            attempts: BTreeMap::new(),
             writes: Vec::new(),
             numbers: BTreeSet::new(),
             started_runs: BTreeSet::new(),
@@ -70,11 +102,25 @@ impl UserOracle {
         }
     }
 
+    /// Checks the next entry of the log. The oracle of the run is locked, so this must not call
+    /// [`Self::report`].
+    fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        let changes = self.holds.apply(entry);
+        for admitted in &changes.admitted {
+            self.check_not_rejected(admitted)?;
+            self.check_not_finished(&admitted.0, &admitted.1)?;
+        }
+        for id in changes.ended {
+            self.check_end(id)?;
+        }
+        self.check_counters(entry)
+    }
+
     pub(super) fn report(&self, why: String) {
         lock(&self.run_oracle).report_violation(why);
     }
 
-    /// Adds a response to the trace.
+    /// Adds a response to the trace, and checks that a client can interpret it.
     pub(super) fn record_response(&mut self, request: &Request, response: &Response) {
         lock(&self.run_oracle).counts.answers += 1;
         let shown = || format!("{request:?} {response:?}");
@@ -84,6 +130,9 @@ impl UserOracle {
             response.body.len() as u64,
             shown,
         );
+        if response.status == UNDOCUMENTED_ERROR {
+            self.report(format!("response: {response:?} is no documented reply to {request:?}"));
+        }
         self.last_exchange = Some((request.clone(), response.clone()));
     }
 

@@ -1,5 +1,5 @@
 //! P5 and P6, as users see them: a read returns no older version than one that was acknowledged
-//! before the read started.
+//! before the read started, and no version that was rejected or never sent.
 
 use super::UserOracle;
 
@@ -13,6 +13,16 @@ pub(super) struct AcknowledgedWrite {
 }
 
 impl UserOracle {
+    /// Records that a client sends a copy of a write.
+    pub(crate) fn record_attempt(&mut self, register: &str, version: u64) {
+        *self.attempts.entry((register.to_owned(), version)).or_default() += 1;
+    }
+
+    /// Records that a node has reported a copy of a write as not applied.
+    pub(crate) fn record_rejected_attempt(&mut self, register: &str, version: u64) {
+        self.attempts.entry((register.to_owned(), version)).and_modify(|count| *count -= 1);
+    }
+
     pub(crate) fn record_write(
         &mut self,
         register: &str,
@@ -38,13 +48,20 @@ impl UserOracle {
     }
 
     /// Checks the version in the response to a read that was sent at `sent_at`.
-    pub(crate) fn check_read(&self, register: &str, version: u64, sent_at: u64) {
+    pub(crate) fn check_read(&mut self, register: &str, version: u64, sent_at: u64) {
+        let attempts = self.attempts.get(&(register.to_owned(), version));
+        if version > 0 && attempts.is_none_or(|count| *count == 0) {
+            let why = "which was rejected or never sent";
+            self.report(format!("refusals: {register} has version {version}, {why}"));
+        }
+
         let is_earlier = |write: &&AcknowledgedWrite| {
             write.register == register && write.acknowledged_at <= sent_at
         };
         let Some(last) = self.writes.iter().rfind(is_earlier) else { return };
-        let may_be_undone_by = |target| self.may_be_harmed(target, Some(version), last.sent_at);
-        if version < last.version && !may_be_undone_by(register) && !may_be_undone_by(&last.lock_id)
+        let targets = [register, &last.lock_id];
+        if version < last.version
+            && !self.by_name.explain_version(targets, version, last.sent_at, self.now.ms())
         {
             self.report(format!(
                 "lost write: {register} has version {version}, although version {} was acknowledged \
