@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import socket
 import sys
 import threading
+import time
 import unittest
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -139,7 +141,18 @@ class Rejections(WithClusters):
             client.inspect("a")
             may_respond.set()
             self.assertRaises(LockHeld, acquiring.result)
-        self.assertEqual(sent_ids(node), [None, None, OWN], "the rejection needs no confirmation")
+        self.assertEqual(sent_ids(node), [None, None, OWN, OWN], "the rejection is confirmed")
+
+    @with_escalation(*TIMEOUTS)
+    def test_only_wrong_cluster_shows_that_a_write_was_not_applied(self, timeout: float) -> None:
+        def without_header(request: ReceivedRequest) -> Reply:
+            return member(OTHER)(replace(request, headers={}))
+
+        for handler, error in ((member(OTHER), Unreachable), (without_header, UnknownOutcome)):
+            node = self.node(member(OWN))
+            client = self.connected(node, timeout=timeout)
+            node.handler = handler
+            self.assertRaisesRegex(error, CHANGED, client.lock("a").acquire)
 
     def test_other_listener_is_no_other_cluster(self) -> None:
         node = self.node(member(OWN, lambda _: problem("other-listener", 421)))
@@ -213,7 +226,7 @@ class Conditions(WithClusters):
 
     @with_escalation(*TIMEOUTS)
     def test_other_result_starts_the_time_again(self, timeout: float) -> None:
-        node, replies = self.node(member(OWN)), iter([None, CUT])
+        node, replies = self.node(member(OWN)), itertools.cycle([None, CUT])
         client = self.connected(node, timeout=timeout)
         node.handler = lambda request: next(replies, None) or member(OTHER)(request)
         self.assert_no_change(client)
@@ -236,6 +249,62 @@ class Conditions(WithClusters):
             self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "a")
         lock.raise_if_lost()
         self.assertEqual(set(sent_ids(node)), {OWN})
+
+    @with_escalation(*TIMEOUTS)
+    def test_client_returns_to_its_given_id_after_a_second_restore(self, timeout: float) -> None:
+        def restored_as(cluster_id: str) -> Handler:
+            def respond(request: ReceivedRequest) -> Reply:
+                if request.headers["oarlock-cluster"] != OWN:
+                    return member(cluster_id)(request)
+                headers = {"Oarlock-Cluster": cluster_id, "Oarlock-Restored-From": OWN}
+                return replace(healthy(request), headers=headers)
+
+            return respond
+
+        node = self.node(restored_as(OTHER))
+        client = Client(node.endpoint, timeout=timeout, cluster=OWN)
+        client.inspect("a")
+        node.handler = restored_as(THIRD)
+        self.assertRaisesRegex(Unreachable, f"now belong to cluster {THIRD}", client.inspect, "a")
+        client.inspect("a")
+        self.assertEqual(sent_ids(node)[-1], OWN)
+
+
+class SharedStreak(WithClusters):
+    """The rejections of concurrent calls."""
+
+    @with_escalation(*TIMEOUTS)
+    def test_call_that_never_gets_a_slot_changes_the_cluster(self, timeout: float) -> None:
+        self.set(calls_max=lambda: 1)
+        node = self.node(member(OWN))
+        client = self.connected(node, timeout=timeout)
+        node.handler = member(OTHER)
+        with ThreadPoolExecutor() as threads:
+            threads.submit(Client(node.endpoint, timeout=TEST_TIMEOUT).inspect, "patient")
+            eventually("a rejection", lambda: len(node.requests("GET", "patient")) >= 2)
+            self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "queued")
+        self.assertEqual(node.requests("GET", "queued"), [])
+
+    @with_escalation(1, 2, 4)
+    def test_time_before_the_first_rejection_does_not_count(self, timeout: float) -> None:
+        def late(request: ReceivedRequest) -> Reply:
+            time.sleep(max(responds_at - time.monotonic(), 0))
+            return member(OTHER)(request)
+
+        node = self.node(member(OWN))
+        client = self.connected(node, timeout=timeout)
+        node.handler, responds_at = late, time.monotonic() + timeout / 2
+        self.assert_no_change(client)
+
+    @with_escalation(*TIMEOUTS)
+    def test_response_to_another_call_prevents_a_change(self, timeout: float) -> None:
+        node = self.node(member(OWN))
+        client = self.connected(node, timeout=timeout)
+        node.handler = lambda it: member(OWN if "served" in it.path else OTHER)(it)
+        with ThreadPoolExecutor() as threads:
+            rejected = threads.submit(self.assert_no_change, client)
+            eventually("the call ends", lambda: client.inspect("served") and rejected.done())
+            rejected.result()
 
 
 class Change(WithClusters):
@@ -319,11 +388,14 @@ class Change(WithClusters):
 class Names(WithClusters):
     def setUp(self) -> None:
         self.host = f"{uuid.uuid4().hex}.test"
-        self.addresses, self.error = ["127.0.0.1"], 0
+        self.addresses, self.error, self.rotates = ["127.0.0.1"], 0, False
 
         def look_up(_: str, port: int, *__: object) -> list[tuple[object, ...]]:
             if self.error:
                 raise socket.gaierror(self.error, "failed")
+            if self.rotates:
+                # Like `getaddrinfo`, keep the IP versions apart: the last address stays last.
+                self.addresses.insert(-1, self.addresses.pop(0))
             families = [socket.AF_INET6 if ":" in it else socket.AF_INET for it in self.addresses]
             return [
                 (family, socket.SOCK_STREAM, 6, "", (address, port))
@@ -350,11 +422,12 @@ class Names(WithClusters):
             self.addCleanup(taken.close)
             taken.bind((address, port))
 
-    def test_rejected_call_continues_at_the_next_address(self) -> None:
+    def test_rejected_call_reaches_every_address_of_a_rotating_name(self) -> None:
         client, node = self.moved(TEST_TIMEOUT)
-        own = Node(member(OWN), "127.0.7.2", node.port)
-        self.addCleanup(own.stop)
-        self.addresses.append("127.0.7.2")
+        for address, cluster_id in (("127.0.7.2", OTHER), ("127.0.7.3", OTHER), ("127.0.7.4", OWN)):
+            self.addCleanup(Node(member(cluster_id), address, node.port).stop)
+        self.addresses += ["127.0.7.2", "127.0.7.3", "::ffff:127.0.7.4"]
+        self.rotates = True
         client.inspect("a")
 
     @with_escalation(*TIMEOUTS)
@@ -370,7 +443,13 @@ class Names(WithClusters):
         self.assert_no_change(client)
 
     @with_escalation(*TIMEOUTS)
-    def test_addresses_of_one_ip_version_suffice_for_a_change(self, timeout: float) -> None:
+    def test_dead_address_of_another_ip_version_prevents_a_change(self, timeout: float) -> None:
+        client, node = self.moved(timeout)
+        self.add_dead_address("::ffff:127.0.7.2", node.port)
+        self.assert_no_change(client)
+
+    @with_escalation(*TIMEOUTS)
+    def test_addresses_of_localhost_count_as_one(self, timeout: float) -> None:
         client, node = self.moved(timeout)
         self.add_dead_address("::1", node.port)
         self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "a")

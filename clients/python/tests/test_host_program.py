@@ -130,6 +130,11 @@ class Background(WithNodes):
         self.resume = threading.Event()
         self.addCleanup(self.resume.set)
 
+    def tearDown(self) -> None:
+        # The cleanup of a mock node waits for the background thread.
+        self.resume.set()
+        super().tearDown()
+
     def stop_renewals(self) -> None:
         stopped, resume = threading.Event(), self.resume
         engine().loop.call_soon_threadsafe(lambda: (stopped.set(), resume.wait(60)))

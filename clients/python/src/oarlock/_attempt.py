@@ -7,15 +7,16 @@ applied, so that the caller can distinguish `Unreachable` from `UnknownOutcome`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import ssl
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Callable, TypeVar
 
 from . import _clock, _jwt
-from ._cluster_change import SILENT_SECONDS
+from ._cluster_change import SILENT_SECONDS, RejectionStreak
 from ._cluster_id import MISDIRECTED, KnownCluster, WrongClusterError, is_wrong_cluster
 from ._connections import (
     AttemptError,
@@ -70,10 +71,15 @@ class EventStream:
     """An open response with server-sent events."""
 
     def __init__(
-        self, connection: Connection, response: Response, avoid: Callable[[], object]
+        self,
+        connection: Connection,
+        response: Response,
+        rejections: RejectionStreak,
+        avoid: Callable[[], object],
     ) -> None:
         self._connection = connection
         self._response = response
+        self._rejections = rejections
         self._avoid = avoid
         self._parser = EventParser()
 
@@ -89,6 +95,8 @@ class EventStream:
     def close(self) -> None:
         """Closes the connection."""
         self._connection.abort()
+        # The client's cluster has served the stream until now, so earlier rejections are outdated.
+        self._rejections.reset()
 
     def fail(self) -> None:
         """Closes the connection, and makes later requests prefer another node."""
@@ -132,6 +140,7 @@ class Attempt:
         self,
         connections: Connections,
         cluster: KnownCluster,
+        rejections: RejectionStreak,
         request: Request,
         endpoint: Endpoint,
         backoff: float,
@@ -147,6 +156,7 @@ class Attempt:
         self.has_reused = False
         self._connections = connections
         self._cluster = cluster
+        self._rejections = rejections
         #: Called when the node fails, so that later requests prefer another node.
         self._avoid = avoid
         self._request = request
@@ -159,7 +169,7 @@ class Attempt:
         self._stream_is_ambiguous = False
         #: The end of the backoff, on the monotonic clock.
         self._starts_at = _clock.monotonic() + backoff
-        #: Whether the request was sent, with any result except a response of another cluster.
+        #: Whether the request was sent, with any result except the error `wrong-cluster`.
         self.is_sent = False
         #: Whether a response arrived, with any status, and not from another cluster.
         self.has_response = False
@@ -218,7 +228,8 @@ class Attempt:
             sent_at, response = await self._send(connection, {"Accept": "text/event-stream"})
             if response.content_type == "text/event-stream":
                 self._cluster.record_response(response.status)
-                return EventStream(connection, response, partial(self._avoid, self))
+                avoid = partial(self._avoid, self)
+                return EventStream(connection, response, self._rejections, avoid)
             self._parse_response(response.status, await self._body(response), sent_at)
             raise AttemptError(f"{self.endpoint} sent no event stream", not_a_node=True)
         except BaseException:
@@ -240,19 +251,8 @@ class Attempt:
         connecting = self._connections.connect(self.endpoint, self._in_order, hedge_delay)
         connection = await self._track_outcome(connecting)
         try:
-            upgrade = {"Connection": "upgrade", "Upgrade": "oarlock-calls"}
-            _, response = await within(hedge_delay, self._send(connection, upgrade))
-            if response.status != 101:
-                is_final = response.status < 500 and response.status not in (401, 403, 429)
-                why = f"{self.endpoint} does not support pipelining"
-                raise AttemptError(why, not_a_node=is_final)
-            self._cluster.record_response(response.status)
-            sent_at, replies, left = _clock.now(), PipelineParser(), list(reversed(requests))
-            connection.write(b"".join(map(_serialize, requests)))
-            while left:
-                for status, body in replies.feed(await within(hedge_delay, connection.read())):
-                    data = json.loads(body) if status == 200 else {}
-                    listener(Reply(data, sent_at) if left.pop().expects in data else None)
+            with self._track_streak():
+                await self._pipeline(connection, requests, hedge_delay, listener)
         except WrongClusterError:
             self._avoid(self)
             raise
@@ -261,6 +261,28 @@ class Attempt:
             raise AttemptError(f"{self.endpoint}: {error}") from error
         finally:
             connection.abort()
+
+    async def _pipeline(
+        self,
+        connection: Connection,
+        requests: Sequence[Request],
+        hedge_delay: float,
+        listener: Callable[[Reply | None], object],
+    ) -> None:
+        upgrade = {"Connection": "upgrade", "Upgrade": "oarlock-calls"}
+        _, response = await within(hedge_delay, self._send(connection, upgrade))
+        if response.status != 101:
+            is_final = response.status < 500 and response.status not in (401, 403, 429)
+            why = f"{self.endpoint} does not support pipelining"
+            raise AttemptError(why, not_a_node=is_final)
+        self._cluster.record_response(response.status)
+
+        sent_at, replies, left = _clock.now(), PipelineParser(), list(reversed(requests))
+        connection.write(b"".join(map(_serialize, requests)))
+        while left:
+            for status, body in replies.feed(await within(hedge_delay, connection.read())):
+                data = json.loads(body) if status == 200 else {}
+                listener(Reply(data, sent_at) if left.pop().expects in data else None)
 
     async def _with_credentials(self, send: Callable[[], Awaitable[T]]) -> T:
         """Sends the request. If it is denied and the credentials were rotated, sends it again."""
@@ -296,7 +318,8 @@ class Attempt:
 
     async def _track_outcome(self, work: Awaitable[T]) -> T:
         try:
-            return await work
+            with self._track_streak():
+                return await work
         except AttemptError as failed:
             # If a node has responded before, the other server is probably a gateway in front of the
             # nodes. It may have forwarded the request, whatever its status.
@@ -314,6 +337,24 @@ class Attempt:
             self._last_is_ambiguous = _has_unknown_outcome(error)
             self.is_rate_limited = is_rate_limited(error)
             raise
+
+    @contextlib.contextmanager
+    def _track_streak(self) -> Iterator[None]:
+        """Ends the streak of rejections if the attempt ends with any other result."""
+        try:
+            yield
+        except WrongClusterError:
+            raise
+        except (DeadlineError, asyncio.CancelledError):
+            # An attempt that is interrupted before it is silent has no result.
+            if self.may_reach_own_cluster:
+                self._rejections.reset()
+            raise
+        except Exception:
+            self._rejections.reset()
+            raise
+        if self.has_response:
+            self._rejections.reset()
 
     def _in_order(self, found: AddressList) -> AddressList:
         found = self._connections.idle(self.endpoint).in_order(found)
@@ -378,9 +419,11 @@ class Attempt:
         )
         try:
             self._cluster.check(str(self.endpoint), response.headers, is_rejected)
-        except WrongClusterError:
-            self.is_sent = False
+        except WrongClusterError as foreign:
+            self.is_sent = not is_rejected
+            self._rejections.record_rejection(self.endpoint, self.address, foreign.cluster_id)
             raise
+        self._rejections.reset()
 
     async def _body(self, response: Response) -> bytes:
         try:

@@ -7,7 +7,6 @@ forms, and more after a late grant. One deadline covers all of them.
 from __future__ import annotations
 
 from . import _clock
-from ._cluster_change import RejectionStreak
 
 
 class Call:
@@ -25,7 +24,8 @@ class Call:
         self.wait_ends = now + wait
         #: The deadline of the whole call.
         self.ends = self.wait_ends + self._limit
-        self.rejections = RejectionStreak(now)
+        #: The earliest time at which the call may change the cluster.
+        self.may_change_at = now + timeout
         #: Set once the endpoints belong to another cluster. The call must then fail, even if it
         #: would outlast an outage.
         self.end_reason = ""

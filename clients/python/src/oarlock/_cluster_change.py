@@ -2,10 +2,14 @@
 
 A program must recover if an operator replaces its cluster on purpose. But it must not leave a
 cluster that is merely down, while one wrong endpoint responds. A call therefore changes the cluster
-only if all of this holds for the client's whole timeout:
+only if all of this holds:
 
-- Every attempt was rejected by the same other cluster, and no attempt is silent.
-- Every endpoint has rejected the call, at all addresses of a current lookup.
+- The call has lasted for the client's timeout, and none of its attempts is silent.
+- For about that time, the same other cluster has rejected every attempt of every call.
+- Every endpoint has rejected the client, at all addresses of a current lookup.
+
+All calls share one streak of rejections, because the calls of a busy client spend most of their
+time in its queues. No single call would observe the endpoints for a whole timeout then.
 
 One `Nodes` object serves one cluster. The change ends that object, with its calls, waits, watches
 and locks, and the engine creates a new object for later calls. Whatever refers to the old object
@@ -16,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -26,6 +29,9 @@ from ._settings import Endpoint, Source
 
 #: An attempt without a response for this many seconds is silent. A renewal is hedged by then.
 SILENT_SECONDS = 1.0
+#: A streak starts one round trip after its first call. It may therefore be shorter than the timeout
+#: by this many seconds, but by at most 25 %.
+ROUND_TRIP_SECONDS_MAX = 1.0
 
 
 class ClusterChangedError(Exception):
@@ -33,63 +39,50 @@ class ClusterChangedError(Exception):
 
 
 class RejectionStreak:
-    """The consecutive attempts of one call that the same other cluster has rejected."""
+    """The consecutive attempts, of any call, that the same other cluster has rejected."""
 
-    def __init__(self, since: float) -> None:
-        #: The start of the streak on the monotonic clock, or `None` after another result.
-        self._since: float | None = since
+    def __init__(self) -> None:
+        #: The time of the first rejection on the monotonic clock, or `None` after another result.
+        self._since: float | None = None
         #: The ID of the other cluster, if it sends one.
         self.cluster_id: str | None = None
-        #: The IP addresses at which each endpoint has rejected the call.
-        self._addresses: dict[Endpoint, set[str]] = {}
-
-    def start(self, now: float) -> None:
-        """Starts the time, unless it is running."""
-        if self._since is None:
-            self._since = now
+        #: Each endpoint that has rejected the client, with the IP address at which it did.
+        self._rejecting: set[tuple[Endpoint, str]] = set()
 
     def reset(self) -> None:
         """Ends the streak, after any result other than a rejection by the same cluster."""
         self._since = None
-        self._addresses.clear()
-
-    def record_attempt(self) -> None:
-        """Records a new attempt. A long delay before it, as for a free slot, is no evidence."""
-        if self._since is None or self._addresses:
-            return
-        if _clock.monotonic() - self._since >= SILENT_SECONDS:
-            self.reset()
+        self._rejecting.clear()
 
     def record_rejection(self, endpoint: Endpoint, address: str, cluster_id: str | None) -> None:
         """Records a response of another cluster."""
-        if self._addresses and cluster_id != self.cluster_id:
+        if self._since is None or cluster_id != self.cluster_id:
             self.reset()
-        self.start(_clock.monotonic())
-        self.cluster_id = cluster_id
-        self._addresses.setdefault(endpoint, set()).add(address)
+            self._since, self.cluster_id = _clock.monotonic(), cluster_id
+        self._rejecting.add((endpoint, _canonical(address)))
 
     def is_conclusive(self, source: Source, timeout: float) -> bool:
-        """Returns whether the streak has lasted for `timeout`, and covers all endpoints."""
-        since = self._since
-        if since is None or _clock.monotonic() < since + timeout:
+        """Returns whether the streak has lasted for about `timeout`, and covers all endpoints."""
+        now = _clock.monotonic()
+        age_min = timeout - min(ROUND_TRIP_SECONDS_MAX, timeout / 4)
+        if self._since is None or now - self._since < age_min:
             return False
-        return all(self._covers(endpoint, source, since) for endpoint in source.endpoints)
+        return all(self._covers(endpoint, source, now - timeout) for endpoint in source.endpoints)
 
-    def _covers(self, endpoint: Endpoint, source: Source, since: float) -> bool:
-        rejecting = self._addresses.get(endpoint)
-        if not rejecting:
-            return False
-
+    def _covers(self, endpoint: Endpoint, source: Source, looked_up_since: float) -> bool:
+        rejecting = {address for it, address in self._rejecting if it == endpoint}
         first_hop = source.proxy.address if source.proxy else endpoint
         resolver = running_loop().resolver
         if not resolver.needs_lookup(first_hop):
-            return True
+            return bool(rejecting)
 
-        # One IP version suffices, because `localhost` also resolves to ::1, where no node listens.
-        by_family: dict[int, set[str]] = defaultdict(set)
-        for family, *_, target in resolver.confirmed_since(first_hop, since):
-            by_family[family].add(target[0])
-        return any(addresses <= rejecting for addresses in by_family.values())
+        found = resolver.confirmed_since(first_hop, looked_up_since)
+        return bool(found) and all(_canonical(target[0]) in rejecting for *_, target in found)
+
+
+def _canonical(address: str) -> str:
+    """Treats the two addresses of `localhost` as one, since a node often listens on only one."""
+    return "127.0.0.1" if address == "::1" else address
 
 
 class ClusterScope:

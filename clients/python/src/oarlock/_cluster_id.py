@@ -22,10 +22,14 @@ MISDIRECTED = 421
 
 
 class WrongClusterError(AttemptError):
-    """The response is from another cluster, so the client's cluster has not applied the request."""
+    """The response is from another cluster.
 
-    def __init__(self, why: str, cluster_id: str | None) -> None:
-        super().__init__(why, ambiguous=False)
+    Only the error `wrong-cluster` shows that the request was not applied. Any other response may
+    come from a restored cluster, through a proxy that drops a header.
+    """
+
+    def __init__(self, why: str, cluster_id: str | None, ambiguous: bool) -> None:
+        super().__init__(why, ambiguous=ambiguous)
         #: The ID of the other cluster. `oarlock dev` sends none.
         self.cluster_id = cluster_id
 
@@ -59,7 +63,7 @@ class KnownCluster:
                 f"{endpoint}: the node belongs to {describe_cluster(node_id)}, but this client "
                 f"uses {describe_cluster(self.id)}"
             )
-            raise WrongClusterError(self.last_rejection, node_id)
+            raise WrongClusterError(self.last_rejection, node_id, ambiguous=not is_rejected)
 
         if node_id is not None:
             self.id, self.has_responded = node_id, True

@@ -21,8 +21,9 @@ Behind a load balancer, each new connection is another chance to reach a working
 If every node rejects the client certificate, the call fails early, since retries cannot help. It
 also does if no endpoint is an oarlock node, unless a node has responded before.
 
-A response of another cluster counts as not applied. `_cluster_change.py` describes what happens if
-all endpoints keep responding so.
+A response of another cluster is a failed attempt. It counts as not applied if it is the error
+`wrong-cluster`, and otherwise as ambiguous. `_cluster_change.py` describes what happens if all
+endpoints keep responding so.
 """
 
 from __future__ import annotations
@@ -37,10 +38,9 @@ from typing import Any, Callable, TypeVar
 from . import _clock
 from ._attempt import PIPELINE_UPGRADE, Attempt, EventStream, PlainWait, Reply
 from ._call import Call
-from ._cluster_change import ClusterChangedError, ClusterScope
+from ._cluster_change import ClusterChangedError, ClusterScope, RejectionStreak
 from ._cluster_id import KnownCluster, WrongClusterError, describe_cluster, known_clusters
 from ._connections import (
-    LATE_SECONDS,
     AttemptError,
     CertificateRejectedError,
     Connections,
@@ -128,6 +128,7 @@ class Nodes:
         source = self.source = settings.source
         self.cluster = known_clusters.setdefault(source, KnownCluster(source.cluster_id))
         self.scope = ClusterScope()
+        self.rejections = RejectionStreak()
         self.connections = Connections(settings)
         self.id_token: IdTokenRefresher | None = None
         if request := source.id_token:
@@ -252,13 +253,12 @@ class Nodes:
             call.end_reason = str(changed)
             # A client with a named cluster only returns to that ID, if it has followed a restore.
             # Another restore of the same backup accepts it, but not the ID of the first restore.
-            next_id = self.source.cluster_id or call.rejections.cluster_id
+            next_id = self.source.cluster_id or self.rejections.cluster_id
             if not self.scope.end_reason and next_id != self.cluster.id:
                 self._change_cluster(next_id, call.end_reason)
-            call.rejections.reset()
+            # A watch of a named cluster can continue, and must not fail again at each rejection.
+            call.may_change_at = _clock.monotonic() + call.timeout
             raise cluster_changed(call.end_reason, is_ambiguous=state.is_ambiguous) from None
-        finally:
-            state.close()
 
     def _change_cluster(self, cluster_id: str | None, reason: str) -> None:
         """Ends all that uses this object, and makes later calls use another cluster."""
@@ -298,6 +298,7 @@ class Nodes:
             limit = state.left + min(spare, SPARE_SECONDS_MAX)
             await within(limit, slots.acquire(), lambda _: slots.release())
         except DeadlineError:
+            state.check_cluster()
             raise Unreachable(
                 "the request timed out behind other requests of this process; check whether the "
                 "nodes are slow or down, or send fewer requests at once"
@@ -449,7 +450,15 @@ class Nodes:
         """Creates an attempt without starting it."""
         gate = gate or SendGate()
         return Attempt(
-            self.connections, self.cluster, request, endpoint, backoff, self.avoid, may_reuse, gate
+            self.connections,
+            self.cluster,
+            self.rejections,
+            request,
+            endpoint,
+            backoff,
+            self.avoid,
+            may_reuse,
+            gate,
         )
 
 
@@ -467,7 +476,6 @@ class _RetryState:
         self._nodes = nodes
         self.request = request
         self._call = call
-        call.rejections.start(_clock.monotonic())
         #: The deadline of the request.
         self.ends = call.request_ends(wait)
         self._last_attempt_seconds = min(LAST_ATTEMPT_SECONDS, self.left / 2)
@@ -510,7 +518,6 @@ class _RetryState:
     def next(self) -> Attempt:
         """Creates the next attempt. Each new round through the nodes starts with a backoff."""
         self.on_attempt()
-        self._call.rejections.record_attempt()
         rounds, place = divmod(len(self._attempts), len(self._endpoints))
         backoff = 0.0
         # A dead pooled connection says nothing about the node, and needs no backoff.
@@ -540,23 +547,15 @@ class _RetryState:
         """Cancels an attempt that has had no timely response."""
         task.cancel()
         del self._open[task]
-        self._call.rejections.reset()
-
-    def close(self) -> None:
-        """Accounts for the attempts that are still open, before the call sends another request."""
-        if self._may_reach_own_cluster:
-            self._call.rejections.reset()
-        self._open.clear()
 
     async def evaluate(self, task: asyncio.Task[T]) -> T | None:
         """Returns the reply of a finished attempt, or `None` to retry. Raises a final error."""
-        attempt = self._open.pop(task)
-        if attempt.has_response:
-            self._call.rejections.reset()
+        del self._open[task]
         try:
             return task.result()
         except AttemptError as failed:
-            self._track_rejections(attempt, failed)
+            if isinstance(failed, WrongClusterError):
+                self.check_cluster()
             # An attempt that the deadline has interrupted must not hide the actual cause.
             if self.left > 0 or self._why == _NO_RESPONSE:
                 self._why, self._is_exhausted = str(failed), isinstance(failed, ExhaustedError)
@@ -595,28 +594,17 @@ class _RetryState:
             raise certificate_error(self._certificate_error)
         return None
 
-    def _track_rejections(self, attempt: Attempt, failed: AttemptError) -> None:
-        """Continues or ends the streak of rejections by another cluster."""
-        rejections = self._call.rejections
-        if isinstance(failed, WrongClusterError):
-            rejections.record_rejection(attempt.endpoint, attempt.address, failed.cluster_id)
-            self.check_cluster()
-        elif self.left > LATE_SECONDS or attempt.may_reach_own_cluster:
-            # The deadline interrupts the last attempt, which is no result unless it was silent.
-            rejections.reset()
-
     def check_cluster(self) -> None:
         """Raises `ClusterChangedError` if the endpoints belong to another cluster by now."""
-        nodes, rejections = self._nodes, self._call.rejections
-        if self._may_reach_own_cluster:
+        if _clock.monotonic() < self._call.may_change_at:
             return
+        if any(attempt.may_reach_own_cluster for attempt in self._open.values()):
+            return
+
+        nodes, rejections = self._nodes, self._nodes.rejections
         if rejections.is_conclusive(nodes.source, self._call.timeout):
             other, own = describe_cluster(rejections.cluster_id), describe_cluster(nodes.cluster.id)
             raise ClusterChangedError(f"the endpoints now belong to {other}, not to {own}")
-
-    @property
-    def _may_reach_own_cluster(self) -> bool:
-        return any(attempt.may_reach_own_cluster for attempt in self._open.values())
 
     async def outwait_rate_limit(self, rejected: Refused) -> bool:
         """Sleeps after a rate rejection, and returns whether to send the request again."""
