@@ -132,6 +132,19 @@ fn waiter_of(request: &RpcRequest) -> Option<(String, LeaseId)> {
     (acquire.wait.ms() > 0).then_some(waiter)
 }
 
+/// Reports the end of a waiter's connection, also if its request is dropped.
+struct DisconnectGuard<'a> {
+    env: &'a ClientEnv,
+    label: String,
+}
+
+impl Drop for DisconnectGuard<'_> {
+    fn drop(&mut self) {
+        let label = std::mem::take(&mut self.label);
+        self.env.report(0, self.env.now.ms(), Observation::Disconnected { label });
+    }
+}
+
 /// The environment of a client: the clock, the nodes and the oracle.
 #[derive(Clone)]
 pub(crate) struct ClientEnv {
@@ -159,6 +172,8 @@ impl ClientEnv {
         let (reply, answered) = oneshot::channel();
         let (close, hangup) = oneshot::channel();
         let waiter = waiter_of(&request);
+        let _disconnect_guard =
+            waiter.clone().map(|(label, _)| DisconnectGuard { env: self, label });
         let kind = *random.pick(&[ConnectionKind::Dedicated, ConnectionKind::Multiplexed]);
         handle.spawn(async move {
             if let Some(result) = serve(&service, kind, request, hangup).await {

@@ -1,7 +1,8 @@
 //! The grace period: a waiter without a connection keeps its queue position for exactly that long.
 //!
 //! The period is shortened to 3 s only if the client has closed its connection, so a waiter has its
-//! whole period in a failover. From level 8 on, a grant does not restart the period.
+//! whole period in a failover. From level 8 on, a grant does not restart the period. Without a
+//! fault, a waiter whose client stays connected is never detached.
 //!
 //! This tracks the requests for one lock with a TTL and without a named holder. Other leases can
 //! share a grant, and then end without an event.
@@ -20,6 +21,9 @@ use crate::fault_coverage::FaultCoverage;
 /// The longest grace period after a closed connection.
 const AFTER_CLOSE_MS: u64 = 3_000;
 
+/// The time after a fault in which a delayed attempt of a request can still arrive.
+const SETTLE_MS: u64 = 2_000;
+
 /// One `Advance` ends a limited number of leases. An entry with this many events may have reached
 /// that limit.
 const BUSY_EVENT_COUNT: usize = 32;
@@ -29,6 +33,7 @@ const BUSY_EVENT_COUNT: usize = 32;
 struct Waiter {
     /// `None` for the requests of `users`, which do not report when they close a connection.
     label: Option<String>,
+    queued_at_ms: u64,
     grace_ms: u64,
     /// Set while the waiter is detached.
     grace_until: Option<LeaseTime>,
@@ -50,6 +55,8 @@ pub(super) struct Grace {
     waiters: BTreeMap<LeaseId, Waiter>,
     /// The labels of the requests whose client has closed a connection.
     closed: BTreeSet<String>,
+    /// The labels of the requests of which a connection has ended in any way.
+    disconnected: BTreeSet<String>,
 }
 
 impl Grace {
@@ -59,6 +66,7 @@ impl Grace {
 
     fn on_operation(
         &mut self,
+        entry: &Entry<'_>,
         now: LeaseTime,
         operation: &Operation,
         outcome: &Outcome,
@@ -68,13 +76,13 @@ impl Grace {
             (Operation::Acquire(acquire), Outcome::Queued(queued))
                 if !queued.is_list() && acquire.claims()[0].lease_id == queued[0].lease_id =>
             {
-                self.queued(queued[0].lease_id, acquire);
+                self.queued(queued[0].lease_id, acquire, entry.at_ms);
             }
             (Operation::Attach { lease_id }, Outcome::Queued(queued)) if !queued.is_list() => {
                 self.attached(*lease_id);
             }
             (Operation::Detach { lease_id }, _) => {
-                self.waiters.entry(*lease_id).and_modify(|waiter| waiter.detach(now, u64::MAX));
+                self.detached(*lease_id, now, entry.calm_since)?;
             }
             (Operation::DetachClosed { lease_id }, _) => self.detached_as_closed(*lease_id, now)?,
             (Operation::DetachAll, _) => {
@@ -89,12 +97,13 @@ impl Grace {
         Ok(())
     }
 
-    fn queued(&mut self, lease_id: LeaseId, acquire: &Acquire) {
+    fn queued(&mut self, lease_id: LeaseId, acquire: &Acquire, at_ms: u64) {
         if acquire.holder().is_some() || !matches!(acquire.lifetime, LeaseLifetime::Ttl(_)) {
             return;
         }
         self.waiters.entry(lease_id).or_insert_with(|| Waiter {
             label: noted_in(&acquire.metadata, LABEL_KEY).map(str::to_owned),
+            queued_at_ms: at_ms,
             grace_ms: acquire.grace.ms(),
             grace_until: None,
             is_in_failover: false,
@@ -108,6 +117,22 @@ impl Grace {
         if std::mem::take(&mut waiter.is_in_failover) {
             self.coverage.reach("a waiter that kept its position in a failover");
         }
+    }
+
+    fn detached(
+        &mut self,
+        lease_id: LeaseId,
+        now: LeaseTime,
+        calm_since: u64,
+    ) -> Result<(), String> {
+        let Some(waiter) = self.waiters.get_mut(&lease_id) else { return Ok(()) };
+        let is_connected =
+            waiter.label.as_ref().is_some_and(|label| !self.disconnected.contains(label));
+        if is_connected && calm_since + SETTLE_MS < waiter.queued_at_ms {
+            return Err(format!("{waiter:?} is connected, but is detached without a fault"));
+        }
+        waiter.detach(now, u64::MAX);
+        Ok(())
     }
 
     fn detached_as_closed(&mut self, lease_id: LeaseId, now: LeaseTime) -> Result<(), String> {
@@ -152,7 +177,7 @@ impl Invariant for Grace {
         let mut advanced_to = None;
         for (at, operation, outcome) in entry.operations() {
             self.now = self.now.max(at);
-            self.on_operation(self.now, operation, outcome)?;
+            self.on_operation(entry, self.now, operation, outcome)?;
             if *operation == Operation::Advance {
                 advanced_to = Some(self.now);
             }
@@ -190,6 +215,10 @@ impl Invariant for Grace {
     fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
         if let Observation::Closing { label } = &response.what {
             self.closed.insert(label.clone());
+        }
+        if let Observation::Closing { label } | Observation::Disconnected { label } = &response.what
+        {
+            self.disconnected.insert(label.clone());
         }
         Ok(())
     }

@@ -51,6 +51,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) at_ms: u64,
     /// The stable time before the entry; see [`Invariant::stable_time_elapsed`].
     pub(crate) stable_ms: u64,
+    /// The time of the latest fault or leader change.
+    pub(crate) calm_since: u64,
     pub(crate) events: &'a [Event],
     /// The commands with their lease times, in the order of the outcomes.
     pub(crate) commands: &'a [(LeaseTime, Command)],
@@ -221,6 +223,10 @@ pub(crate) enum Observation {
     },
     /// The client closes the connection of the acquire with this label, and its node can see that.
     Closing {
+        label: String,
+    },
+    /// A connection of the acquire with this label has ended, for any reason.
+    Disconnected {
         label: String,
     },
     /// A force release ended these grants.
