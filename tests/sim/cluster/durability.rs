@@ -96,7 +96,7 @@ impl Cluster {
     /// Checks the last entry that a node has applied.
     pub(super) fn check_commit(&mut self, id: u64) {
         // The quorum is known here only while the initial members run on their own disks.
-        if !self.roster.is_original() || !self.copied_members.is_empty() {
+        if !self.has_initial_members() {
             return;
         }
         let applied = self.nodes[&id].running().and_then(RunningNode::applied);

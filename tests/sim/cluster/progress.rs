@@ -45,9 +45,20 @@ impl Progress {
 }
 
 impl Cluster {
+    /// Whether no member has been added, removed, cloned or reverted.
+    pub(super) fn has_initial_members(&self) -> bool {
+        self.roster.is_original() && self.copied_members.is_empty()
+    }
+
     /// Whether enough running nodes are connected to form a quorum.
     fn has_majority(&self) -> bool {
         let runs = |node: &Node| node.process.is_some() && node.paused_at.is_none();
+        // This runs at every tick, and the search below would take 5 % of a run.
+        let is_intact = self.has_initial_members() && self.common.net.is_whole();
+        if is_intact && self.common.members.iter().all(|id| runs(&self.nodes[id])) {
+            return true;
+        }
+
         let up = || self.nodes.iter().filter(|(_, node)| runs(node)).map(|(id, _)| *id);
         // During a membership change, nodes may have different voter sets, and a partitioned node
         // may keep an old one for long. A majority of any of these sets therefore counts.

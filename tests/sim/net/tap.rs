@@ -70,7 +70,8 @@ impl Tap {
         let mut answers = Vec::new();
         while let Ok(frame) = codec::parse(&self.rest, 0) {
             let (length, kind, payload) = (frame.bytes, frame.kind, frame.payload.to_vec());
-            let whole: Vec<u8> = self.rest.drain(..length).collect();
+            let rest = self.rest.split_off(length);
+            let whole = std::mem::replace(&mut self.rest, rest);
             let Some((number, message)) = payload.split_first_chunk::<8>() else { continue };
             let number = u64::from_le_bytes(*number);
             match kind {
