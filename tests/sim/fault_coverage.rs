@@ -75,6 +75,7 @@ pub(crate) const REACHED: &[&str] = &[
     "a node marked down by a load balancer",
     "a job that lost its lock",
     "a job that died",
+    "a connection that led to another cluster",
     "a job that continued after a suspension",
     "a job with several locks",
     "two jobs that shared a lock",

@@ -17,10 +17,10 @@
 //! ```
 //!
 //! A run has either `clients`, which call the service and use every lock feature, or `users`, which
-//! connect over the network and have an oracle of their own. Most seeds turn on only one or two
-//! kinds of client and of fault; see `swarm.rs`.
+//! connect over the network and have a further oracle, which also receives the log. Most seeds turn
+//! on only one or two kinds of client and of fault; see `swarm.rs`.
 //!
-//! A failure prints the command that reproduces it. A large range of seeds must also trigger every
+//! A failure prints the command that reproduces it. A range of 3,000 seeds must also trigger every
 //! kind of fault and reach every expected event; see `fault_coverage.rs`.
 //!
 //! `bootstrap.rs` has its own seeds, for clusters that form, grow, change addresses and lose disks,

@@ -8,7 +8,7 @@ pub(crate) trait Workload {
     /// Runs the clients for `ms`.
     fn tick(&mut self, ms: u64);
 
-    /// Returns the node to which a client has sent a write by name since the last call.
+    /// Returns the node to which a client has sent a write that is worth a fault, since the last call.
     fn take_write_receiver(&mut self) -> Option<u64> {
         None
     }

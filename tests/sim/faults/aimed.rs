@@ -1,9 +1,11 @@
-//! Faults that start while a write by name is in flight.
+//! Faults that start while a write is in flight.
 //!
 //! A release or a write that has only a name is the request that does harm if it is late. It is in
 //! flight for about 10 ms, so a fault that starts at a random time nearly always hits a poll or an
 //! idle connection instead. These faults wait for such a request of any user. They do not overlap,
 //! so that its retry usually finds a quorum.
+//!
+//! In some runs they also wait for the other writes, whose outcome a fault can make unknown.
 
 use super::{Step, TimedStep};
 use crate::fault_coverage::{FaultCoverage, FaultId};
@@ -29,10 +31,13 @@ enum Obstacle {
     PeerPauses,
     /// The links from the receiver to its peers stall.
     LinksStall,
+    /// The links back to the receiver stall, so it does not learn that the request was applied.
+    ResponsesStall,
 }
 
 impl Obstacle {
-    const ALL: [Self; 3] = [Self::ReceiverPauses, Self::PeerPauses, Self::LinksStall];
+    const ALL: [Self; 4] =
+        [Self::ReceiverPauses, Self::PeerPauses, Self::LinksStall, Self::ResponsesStall];
 }
 
 pub(super) struct AimedFaults {
@@ -64,13 +69,12 @@ impl AimedFaults {
 
         let peers: Vec<u64> = self.nodes.iter().copied().filter(|node| *node != receiver).collect();
         let pause = |node| (PAUSE, Step::Pause { node }, Step::Resume { node });
+        let cut = |links: Vec<_>| (CUT, Step::Cut(links.clone()), Step::Heal(links));
         let (kind, start, end) = match random.pick(&self.obstacles) {
             Obstacle::ReceiverPauses => pause(receiver),
             Obstacle::PeerPauses => pause(*random.pick(&peers)),
-            Obstacle::LinksStall => {
-                let links: Vec<_> = peers.iter().map(|peer| (receiver, *peer)).collect();
-                (CUT, Step::Cut(links.clone()), Step::Heal(links))
-            }
+            Obstacle::LinksStall => cut(peers.iter().map(|peer| (receiver, *peer)).collect()),
+            Obstacle::ResponsesStall => cut(peers.iter().map(|peer| (*peer, receiver)).collect()),
         };
         Some((self.coverage.plan(kind), [(at, start), (until, end)]))
     }

@@ -219,7 +219,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Reports that a user has just sent a write by name to `receiver`, which may start a fault.
+    /// Reports that a user has just sent a write to `receiver`, which may start a fault.
     pub(crate) fn aim_at(&mut self, receiver: u64, now: u64) {
         let is_quiet = self.quiet_from.range(now.saturating_sub(QUIET_MS.1)..=now).next().is_some();
         if let Some(aimed) = &mut self.aimed

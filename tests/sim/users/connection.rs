@@ -107,6 +107,19 @@ impl Connection {
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<Response, SendError> {
+        let is_aimed_at = self.env.aims_at_any_write && !request.is_read();
+        let write_receiver = Arc::clone(&self.env.write_receiver);
+        let on_send = |node, delivery: Delivery| {
+            delivery.set_write_by_name(false);
+            if is_aimed_at {
+                *lock(&write_receiver) = Some(node);
+            }
+        };
+        self.send_observed(request, on_send).await
+    }
+
+    /// Sends a write that will probably be rejected, and is therefore not worth a fault.
+    pub(super) async fn send_in_vain(&mut self, request: &Request) -> Result<Response, SendError> {
         self.send_observed(request, |_, delivery| delivery.set_write_by_name(false)).await
     }
 

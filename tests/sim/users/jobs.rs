@@ -3,7 +3,8 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Fate, TtlMs, WithTerms};
@@ -14,11 +15,13 @@ use oarlock_client::{
 use oarlock_core::command::Mode;
 use tokio::time::{sleep, timeout};
 
+use super::foreign_cluster::FOREIGN_HOST;
 use super::oracle::{Hold, HoldId, Work};
 use super::process::{UserProcess, simulated_ms};
 use super::{UserEnv, jwt, sleep_ms};
-use crate::net::{API_PORT, CLUSTER_NAME};
+use crate::net::{API_PORT, CLUSTER_NAME, address_of};
 use crate::random::Random;
+use crate::trace::lock;
 
 /// A lock that the administrator holds throughout the run, like a long deployment.
 pub(super) const HELD_LOCK: &str = "held";
@@ -46,6 +49,9 @@ const SUSPENSION_MS: (u64, u64) = (100, 10_000);
 /// The duration of a step of work. A job checks its lock before each step.
 const STEP: Duration = Duration::from_millis(100);
 
+/// Probability, per mille, that a connection leads to the foreign cluster, if the run has one.
+const MISROUTED_PER_MILLE: u64 = 300;
+
 /// The processes that run on one host, one after another.
 pub(super) struct JobProcess {
     host: u64,
@@ -57,6 +63,7 @@ pub(super) struct JobProcess {
     /// The current or next suspension, if the host has any. The timers of a suspended process stand
     /// still, while its clock and its leases go on.
     suspension: Option<Range<u64>>,
+    has_foreign_cluster: bool,
 }
 
 impl JobProcess {
@@ -68,11 +75,13 @@ impl JobProcess {
             process: None,
             changes_at: u64::MAX,
             suspension: None,
+            has_foreign_cluster: false,
         }
     }
 
     /// Starts the first process at the next tick.
-    pub(super) fn start_jobs(&mut self, has_suspensions: bool) {
+    pub(super) fn start_jobs(&mut self, has_suspensions: bool, has_foreign_cluster: bool) {
+        self.has_foreign_cluster = has_foreign_cluster;
         self.changes_at = 0;
         self.suspension = has_suspensions.then_some(0..0);
     }
@@ -137,11 +146,17 @@ impl JobProcess {
         let mut endpoints: Vec<_> = names.iter().map(|name| format!("{name}:{API_PORT}")).collect();
         let first = self.random.within(0, endpoints.len() as u64) as usize;
         endpoints.rotate_left(first);
+        let is_bound = Arc::default();
+        let mut connector = process.connector();
+        if self.has_foreign_cluster && !is_patient {
+            connector = self.misrouting(connector, Arc::clone(&is_bound));
+        }
         let settings = Arc::new(Settings {
             endpoints,
-            connector: process.connector(),
+            connector,
+            is_bound,
             uses_jwts: self.env.auth_required && self.random.per_mille(400),
-            shared_client: std::sync::OnceLock::new(),
+            shared_client: OnceLock::new(),
         });
 
         // With several tasks, the client of a service multiplexes their requests.
@@ -157,6 +172,19 @@ impl JobProcess {
         self.process = Some(process);
         self.changes_at = self.env.now.ms() + self.random.within(LIFETIME_MS.0, LIFETIME_MS.1);
     }
+
+    /// Leads some connections to the foreign cluster, as a load balancer with a wrong backend does.
+    /// A client may use the first cluster that it reaches, so this starts once `is_bound` is set.
+    fn misrouting(&mut self, connector: Connector, is_bound: Arc<AtomicBool>) -> Connector {
+        let (random, coverage) = (Mutex::new(self.random.fork()), self.env.coverage.clone());
+        Arc::new(move |address| {
+            if is_bound.load(Ordering::Relaxed) && lock(&random).per_mille(MISROUTED_PER_MILLE) {
+                coverage.reach("a connection that led to another cluster");
+                return connector(address_of(FOREIGN_HOST, address.port()));
+            }
+            connector(address)
+        })
+    }
 }
 
 /// How the jobs of one process reach the cluster.
@@ -165,7 +193,9 @@ struct Settings {
     connector: Connector,
     /// Whether each job has a client of its own, with a JWT that expires soon.
     uses_jwts: bool,
-    shared_client: std::sync::OnceLock<Client>,
+    shared_client: OnceLock<Client>,
+    /// Whether the shared client has received the ID of its cluster.
+    is_bound: Arc<AtomicBool>,
 }
 
 impl Settings {
@@ -211,6 +241,9 @@ impl JobRunner {
                 self.run_impatient(&job).await;
             }
             job.client.given_back().await;
+            if !self.settings.uses_jwts && job.client.cluster_id().is_some() {
+                self.settings.is_bound.store(true, Ordering::Relaxed);
+            }
             sleep_ms(self.random.within(0, 600)).await;
         }
     }
@@ -362,9 +395,13 @@ impl JobRunner {
         if loss.is_none() && job.jwt_expired_at.is_some_and(|at| at < self.env.now.ms()) {
             self.env.coverage.reach("a job that outlived its JWT");
         }
-        holds.iter().for_each(|hold| self.env.oracle().start_release(*hold, false));
+        for hold in &holds {
+            self.env.oracle().start_release(*hold, false);
+        }
         if guard.release().await.is_ok() {
-            holds.iter().for_each(|hold| self.env.oracle().check_released(*hold));
+            for hold in holds {
+                self.env.oracle().check_released(hold);
+            }
         }
         loss
     }
@@ -400,7 +437,9 @@ impl JobRunner {
 
     fn believe(&self, holds: &[HoldId], trust: Trust) {
         let until = trust.until().map_or(u64::MAX, simulated_ms);
-        holds.iter().for_each(|hold| self.env.oracle().believe(*hold, until));
+        for hold in holds {
+            self.env.oracle().believe(*hold, until);
+        }
     }
 }
 

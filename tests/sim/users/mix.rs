@@ -9,6 +9,12 @@ const TIMEOUTS_MS: [u64; 6] = [100, 500, 1_000, 2_000, 5_000, 30_000];
 /// Probability, per mille, that a wide run ends with patient jobs and a partial fault.
 const PATIENT_JOBS_PER_MILLE: u64 = 400;
 
+/// Probability, per mille, that a narrow run with jobs has a second cluster.
+const FOREIGN_CLUSTER_PER_MILLE: u64 = 400;
+
+/// Probability, per mille, that aimed faults wait for any write, and not only for those by name.
+const ANY_WRITE_PER_MILLE: u64 = 400;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UserKind {
     Jobs,
@@ -30,6 +36,8 @@ impl UserKind {
 pub(crate) struct UserMix {
     kinds: Vec<UserKind>,
     pub(crate) auth_required: bool,
+    pub(super) has_foreign_cluster: bool,
+    pub(super) aims_at_any_write: bool,
     /// Each client with one address has one of these timeouts.
     pub(super) timeouts_ms: Vec<u64>,
 }
@@ -45,7 +53,12 @@ impl UserMix {
             });
         }
         let auth_required = kinds.contains(&UserKind::Visitors) || random.per_mille(250);
-        Self { kinds, auth_required, timeouts_ms: breadth.choose(random, &TIMEOUTS_MS) }
+        let timeouts_ms = breadth.choose(random, &TIMEOUTS_MS);
+        let has_foreign_cluster = breadth == Breadth::Narrow
+            && kinds.contains(&UserKind::Jobs)
+            && random.per_mille(FOREIGN_CLUSTER_PER_MILLE);
+        let aims_at_any_write = random.per_mille(ANY_WRITE_PER_MILLE);
+        Self { kinds, auth_required, has_foreign_cluster, aims_at_any_write, timeouts_ms }
     }
 
     pub(crate) fn has(&self, kind: UserKind) -> bool {

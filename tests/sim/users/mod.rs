@@ -13,12 +13,14 @@
 //!
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
 //! `writers`, `counters` and `queues` change data without a lock, and `visitors` lose their
-//! credentials. Each seed turns on a random subset of them; see `mix.rs`.
+//! credentials. Some connections of jobs lead to a `foreign_cluster`. Each seed turns on a random
+//! subset of them; see `mix.rs`.
 
 mod admin;
 mod balancer;
 mod connection;
 mod counters;
+mod foreign_cluster;
 mod jobs;
 mod jwt;
 mod mix;
@@ -39,6 +41,7 @@ use std::time::Duration;
 use self::admin::Admin;
 use self::balancer::Balancer;
 use self::connection::Connection;
+use self::foreign_cluster::ForeignCluster;
 use self::jobs::JobProcess;
 pub(crate) use self::mix::{UserKind, UserMix};
 use self::oracle::UserOracle;
@@ -76,7 +79,8 @@ struct UserEnv {
     /// Set once the cluster is prepared. It is empty without authentication.
     access_token: Arc<OnceLock<String>>,
     is_stopping: Arc<AtomicBool>,
-    /// The node to which the latest write by name was sent, until the run takes it.
+    aims_at_any_write: bool,
+    /// The node to which the latest write that is worth a fault was sent, until the run takes it.
     write_receiver: Arc<Mutex<Option<u64>>>,
 }
 
@@ -111,6 +115,7 @@ pub(crate) struct Users {
     scripts: UserProcess,
     balancer: Balancer,
     job_processes: Vec<JobProcess>,
+    foreign_cluster: Option<ForeignCluster>,
 }
 
 impl Users {
@@ -131,6 +136,7 @@ impl Users {
             timeouts_ms: mix.timeouts_ms.clone(),
             access_token: Arc::default(),
             is_stopping: Arc::default(),
+            aims_at_any_write: mix.aims_at_any_write,
             write_receiver: Arc::default(),
         };
 
@@ -140,13 +146,17 @@ impl Users {
         let job_processes = job_hosts.map(|host| JobProcess::new(host, &env, random.fork()));
         let job_processes = job_processes.collect();
 
-        let mut users = Self { env, random, scripts, balancer, job_processes };
+        let mut users =
+            Self { env, random, scripts, balancer, job_processes, foreign_cluster: None };
         users.start_scripts(mix);
         if mix.has(UserKind::Jobs) {
             let has_suspensions = users.random.per_mille(SUSPENSIONS_PER_MILLE);
             for process in &mut users.job_processes {
-                process.start_jobs(has_suspensions);
+                process.start_jobs(has_suspensions, mix.has_foreign_cluster);
             }
+        }
+        if mix.has_foreign_cluster {
+            users.foreign_cluster = Some(ForeignCluster::start(cluster, users.random.fork()));
         }
         users
     }
@@ -221,6 +231,12 @@ impl Users {
 
 impl Workload for Users {
     fn tick(&mut self, ms: u64) {
+        if let Some(foreign_cluster) = &self.foreign_cluster {
+            foreign_cluster.tick(ms);
+            if foreign_cluster.has_granted_a_lock() {
+                self.env.oracle().report("cluster: another cluster has granted a lock".to_owned());
+            }
+        }
         self.scripts.tick(ms);
         for process in &mut self.job_processes {
             process.tick(ms);

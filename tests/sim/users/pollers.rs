@@ -139,7 +139,14 @@ impl Poller {
     }
 
     async fn send_interruptibly(&mut self, request: &Request) -> Result<Response, SendError> {
-        let sending = self.connection.send(request);
+        let is_held = self.env.oracle().is_held(&self.recipe.lock());
+        let sending = async {
+            if is_held {
+                self.connection.send_in_vain(request).await
+            } else {
+                self.connection.send(request).await
+            }
+        };
         if self.recipe.ttl_ms().is_some() || !self.random.per_mille(INTERRUPTION_PER_MILLE) {
             return sending.await;
         }

@@ -4,6 +4,10 @@
 use super::UserOracle;
 
 impl UserOracle {
+    pub(crate) fn is_held(&self, lock: &str) -> bool {
+        self.holds.find(|hold| hold.end.is_none() && hold.lock == lock).is_some()
+    }
+
     /// Checks the response "the lock is held" to a request that was sent at `sent_at`.
     pub(crate) fn check_held(&self, lock: &str, sent_at: u64) {
         let hold = self.holds.find(|hold| {
