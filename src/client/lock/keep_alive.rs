@@ -398,11 +398,12 @@ impl KeepAlive {
 
 /// Says why a renewal that is still in progress has had no final response.
 fn describe_silence(client: &Client) -> String {
-    match (client.quorum_hint(), client.binding().last_foreign()) {
-        (Some(hint), Some(foreign)) => format!("{hint}; at another address, {foreign}"),
-        (Some(hint), None) => hint.to_owned(),
-        (None, Some(foreign)) => foreign.to_string(),
-        (None, None) => "no node responded".to_owned(),
+    let hint = client.quorum_hint().unwrap_or("no node responded");
+    match client.binding().last_foreign() {
+        // A slow rejection counts as silence too, so only a node's own report is worth adding.
+        Some(foreign) if client.has_no_leader() => format!("{hint}; at another address, {foreign}"),
+        Some(foreign) => foreign.to_string(),
+        None => hint.to_owned(),
     }
 }
 

@@ -113,7 +113,7 @@ impl ClusterBinding {
     /// Adds an attempt at this endpoint and address to the streak of rejections.
     pub(super) fn extend_streak(&self, cluster: ForeignCluster, node: usize, address: IpAddr) {
         let streak = &mut self.state().streak;
-        streak.take_if(|streak| streak.cluster != cluster);
+        streak.take_if(|streak| streak.cluster != cluster || streak.is_interrupted());
         streak.get_or_insert_with(|| RejectionStreak::new(cluster)).record(node, address);
     }
 

@@ -16,35 +16,45 @@ use tokio::time::Instant;
 
 use crate::clock::since_boot;
 use crate::net::dns;
+use crate::transport::backoff::BACKOFF_MAX;
 use crate::transport::binding::ForeignCluster;
 use crate::transport::nodes::Nodes;
 
-/// The longest time that the first rejection of a call may take, if that call alone is to show a
-/// replacement.
-const FIRST_RESPONSE_MAX: Duration = Duration::from_secs(1);
+/// The longest time that a rejection may take, including its new connection.
+const RESPONSE_MAX: Duration = Duration::from_secs(1);
 
 /// Consecutive attempts of a client that one other cluster has rejected.
 #[derive(Debug, Clone)]
 pub(super) struct RejectionStreak {
     pub(super) cluster: ForeignCluster,
     first_rejected_at: Instant,
+    last_rejected_at: Instant,
     /// The endpoints, each with the address to which the client had connected.
     sources: BTreeSet<(usize, IpAddr)>,
 }
 
 impl RejectionStreak {
     pub(super) fn new(cluster: ForeignCluster) -> Self {
-        Self { cluster, first_rejected_at: Instant::now(), sources: BTreeSet::new() }
+        let now = Instant::now();
+        Self { cluster, first_rejected_at: now, last_rejected_at: now, sources: BTreeSet::new() }
     }
 
     pub(super) fn record(&mut self, node: usize, address: IpAddr) {
         self.sources.insert((node, canonical(address)));
+        self.last_rejected_at = Instant::now();
+    }
+
+    /// Whether the next rejection is overdue, because the client was idle or its process paused.
+    /// The client's own cluster may have been back during that time.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.last_rejected_at.elapsed() > BACKOFF_MAX + RESPONSE_MAX
     }
 
     /// Whether the streak has lasted for the client's timeout, and covers all endpoints.
     pub(super) fn shows_replacement(&self, nodes: &Nodes, timeout: Duration) -> bool {
-        let allowance = FIRST_RESPONSE_MAX.min(timeout / 4);
-        if self.first_rejected_at.elapsed() + allowance < timeout {
+        // The first rejection of a call arrives a moment after its timeout has begun.
+        let allowance = RESPONSE_MAX.min(timeout / 4);
+        if self.is_interrupted() || self.first_rejected_at.elapsed() + allowance < timeout {
             return false;
         }
 
@@ -82,8 +92,8 @@ mod tests {
     async fn long_streak() -> RejectionStreak {
         let cluster = ForeignCluster { id: Some(id(b'b')), own_id: id(b'a') };
         let mut streak = RejectionStreak::new(cluster);
-        streak.record(0, ip("127.0.0.1"));
         tokio::time::advance(TIMEOUT).await;
+        streak.record(0, ip("127.0.0.1"));
         streak
     }
 
@@ -103,7 +113,7 @@ mod tests {
 
         streak.record(1, ip("127.0.0.2"));
         assert!(streak.shows_replacement(&nodes, TIMEOUT));
-        assert!(!streak.shows_replacement(&nodes, TIMEOUT + 2 * FIRST_RESPONSE_MAX));
+        assert!(!streak.shows_replacement(&nodes, TIMEOUT + 2 * RESPONSE_MAX));
     }
 
     #[tokio::test(start_paused = true)]
@@ -114,6 +124,15 @@ mod tests {
             resolve("several.invalid", &[other, "127.0.0.1"]);
             assert_eq!(streak.shows_replacement(&nodes, TIMEOUT), is_replaced, "{other}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_without_rejections_shows_no_replacement() {
+        let nodes = nodes(&["127.0.0.1:1"]);
+        let streak = long_streak().await;
+        assert!(streak.shows_replacement(&nodes, TIMEOUT));
+        tokio::time::advance(TIMEOUT).await;
+        assert!(!streak.shows_replacement(&nodes, TIMEOUT));
     }
 
     #[tokio::test(start_paused = true)]
