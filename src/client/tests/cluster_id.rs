@@ -252,7 +252,7 @@ async fn busy_client_changes_cluster_but_not_before_its_timeout() {
 
         let calls = time_until_success(&client, Duration::from_millis(interval_ms));
         let (elapsed, ()) = tokio::join!(calls, cluster_is_emptied);
-        assert!(elapsed >= outage + TIMEOUT - Duration::from_secs(1), "{elapsed:?}");
+        assert!(elapsed + Duration::from_secs(1) >= outage + TIMEOUT, "{elapsed:?}");
     }
 }
 

@@ -8,12 +8,15 @@ use tokio::time::{Instant, sleep};
 use crate::host::with_host;
 use crate::transport::connection::RawResponse;
 use crate::transport::nodes::Nodes;
+use crate::transport::replacement::{GAP_MAX, RESPONSE_MAX};
 use crate::wire::ProblemExtensions;
 
 /// Initial backoff between rounds. Doubles up to [`BACKOFF_MAX`], with jitter.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff between rounds.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+// The backoff alone must not interrupt a streak of rejections by another cluster.
+const _: () = assert!(BACKOFF_MAX.as_millis() + RESPONSE_MAX.as_millis() <= GAP_MAX.as_millis());
 /// Maximum `retry_after_ms` that is honoured, so that one faulty response cannot stall a long wait.
 /// Nodes send at most a second.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);

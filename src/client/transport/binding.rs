@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use hyper::HeaderMap;
 use tokio::sync::SetOnce;
 
-use crate::transport::replacement::RejectionStreak;
+use crate::transport::replacement::{ForeignCluster, RejectionStreak};
 use crate::wire::{CLUSTER_HEADER, ClusterId, RESTORED_FROM_HEADER};
 
 /// The client's attachment to one cluster, and to the clusters that are restored from it.
@@ -35,31 +35,6 @@ struct BindingState {
     last_foreign: Option<ForeignCluster>,
     /// `None` unless another cluster has rejected the last attempt.
     streak: Option<RejectionStreak>,
-}
-
-/// Another cluster than the client's, whose node has responded to a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ForeignCluster {
-    /// `None` for `oarlock dev`, which rejects a request without sending its own ID.
-    pub(crate) id: Option<ClusterId>,
-    /// The client's cluster at that time.
-    pub(crate) own_id: ClusterId,
-}
-
-impl ForeignCluster {
-    pub(crate) fn name(&self) -> String {
-        match self.id {
-            Some(id) => format!("cluster {id}"),
-            None => "another cluster".to_owned(),
-        }
-    }
-}
-
-impl std::fmt::Display for ForeignCluster {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (name, own_id) = (self.name(), self.own_id);
-        write!(f, "the node belongs to {name}, but this client uses cluster {own_id}")
-    }
 }
 
 impl ClusterBinding {

@@ -21,7 +21,8 @@ use crate::auth::identity::Identity;
 use crate::error::{PROXY_LOGIN, response_error};
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::rejected_certificate_advice;
-use crate::transport::binding::{ClusterBinding, ForeignCluster};
+use crate::transport::binding::ClusterBinding;
+use crate::transport::replacement::ForeignCluster;
 use crate::wire::{CLUSTER_HEADER, Problem};
 
 /// Maximum size of a response body. A page of a listing is far smaller.

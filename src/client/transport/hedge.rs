@@ -39,11 +39,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::error::{CERTIFICATE_REJECTED, ClientError, response_error};
 use crate::net::dns;
 use crate::transport::backoff::{Backoff, RatePause};
-use crate::transport::binding::{ClusterBinding, ForeignCluster};
+use crate::transport::binding::ClusterBinding;
 use crate::transport::budget::HEDGED_ATTEMPTS_MAX;
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
 use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
+use crate::transport::replacement::ForeignCluster;
 
 /// Time without a response after which the request is also sent to the next node. A healthy node
 /// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
@@ -476,7 +477,9 @@ impl<F> HedgedCall<'_, F> {
         }
 
         let streak = binding.streak()?;
-        if !streak.shows_replacement(self.nodes, timeout) {
+        let first_hops: Vec<String> =
+            (0..self.nodes.count()).map(|node| self.nodes.first_hop(node)).collect();
+        if !streak.shows_replacement(&first_hops, timeout) {
             return None;
         }
         Some(self.nodes.change_cluster(binding, streak.cluster))

@@ -31,6 +31,6 @@ pub(crate) mod hedge;
 pub(crate) mod multiplex;
 pub(crate) mod nodes;
 pub(crate) mod quorum_hint;
-mod replacement;
+pub(crate) mod replacement;
 pub(crate) mod socket;
 pub(crate) mod wait_budget;

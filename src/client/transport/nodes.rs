@@ -19,11 +19,12 @@ use crate::error::CLUSTER_REPLACED;
 use crate::host::with_host;
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
-use crate::transport::binding::{ClusterBinding, ForeignCluster};
+use crate::transport::binding::ClusterBinding;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
 use crate::transport::multiplex::MultiplexedConnection;
 use crate::transport::quorum_hint::QuorumHint;
+use crate::transport::replacement::ForeignCluster;
 use crate::wire::ClusterId;
 
 /// Maximum number of pooled idle connections.

@@ -16,12 +16,37 @@ use tokio::time::Instant;
 
 use crate::clock::since_boot;
 use crate::net::dns;
-use crate::transport::backoff::BACKOFF_MAX;
-use crate::transport::binding::ForeignCluster;
-use crate::transport::nodes::Nodes;
+use crate::wire::ClusterId;
 
 /// The longest time that a rejection may take, including its new connection.
-const RESPONSE_MAX: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_MAX: Duration = Duration::from_secs(1);
+/// The longest time between two rejections of a client that keeps retrying.
+pub(super) const GAP_MAX: Duration = Duration::from_secs(2);
+
+/// Another cluster than the client's, whose node has responded to a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ForeignCluster {
+    /// `None` for `oarlock dev`, which rejects a request without sending its own ID.
+    pub(crate) id: Option<ClusterId>,
+    /// The client's cluster at that time.
+    pub(crate) own_id: ClusterId,
+}
+
+impl ForeignCluster {
+    pub(crate) fn name(&self) -> String {
+        match self.id {
+            Some(id) => format!("cluster {id}"),
+            None => "another cluster".to_owned(),
+        }
+    }
+}
+
+impl std::fmt::Display for ForeignCluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (name, own_id) = (self.name(), self.own_id);
+        write!(f, "the node belongs to {name}, but this client uses cluster {own_id}")
+    }
+}
 
 /// Consecutive attempts of a client that one other cluster has rejected.
 #[derive(Debug, Clone)]
@@ -47,11 +72,12 @@ impl RejectionStreak {
     /// Whether the next rejection is overdue, because the client was idle or its process paused.
     /// The client's own cluster may have been back during that time.
     pub(super) fn is_interrupted(&self) -> bool {
-        self.last_rejected_at.elapsed() > BACKOFF_MAX + RESPONSE_MAX
+        self.last_rejected_at.elapsed() > GAP_MAX
     }
 
     /// Whether the streak has lasted for the client's timeout, and covers all endpoints.
-    pub(super) fn shows_replacement(&self, nodes: &Nodes, timeout: Duration) -> bool {
+    /// `first_hops` has the `host:port` at which the client reaches each of them.
+    pub(super) fn shows_replacement(&self, first_hops: &[String], timeout: Duration) -> bool {
         // The first rejection of a call arrives a moment after its timeout has begun.
         let allowance = RESPONSE_MAX.min(timeout / 4);
         if self.is_interrupted() || self.first_rejected_at.elapsed() + allowance < timeout {
@@ -59,8 +85,8 @@ impl RejectionStreak {
         }
 
         let timeout_began_at = since_boot().saturating_sub(timeout);
-        (0..nodes.count()).all(|node| {
-            let addresses = dns::confirmed_addresses(&nodes.first_hop(node), timeout_began_at);
+        first_hops.iter().enumerate().all(|(node, first_hop)| {
+            let addresses = dns::confirmed_addresses(first_hop, timeout_began_at);
             let has_rejected =
                 |address: &IpAddr| self.sources.contains(&(node, canonical(*address)));
             !addresses.is_empty() && addresses.iter().all(has_rejected)
@@ -78,19 +104,17 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::auth::identity::Identity;
-    use crate::transport::binding::tests::id;
 
     const TIMEOUT: Duration = Duration::from_secs(15);
 
-    fn nodes(endpoints: &[&str]) -> Nodes {
-        let endpoints: Vec<String> = endpoints.iter().map(|&text| text.to_owned()).collect();
-        Nodes::new(&endpoints, Identity::default())
+    fn nodes(endpoints: &[&str]) -> Vec<String> {
+        endpoints.iter().map(|&text| text.to_owned()).collect()
     }
 
     /// Returns a streak that has lasted for `TIMEOUT` at one address of the first endpoint.
     async fn long_streak() -> RejectionStreak {
-        let cluster = ForeignCluster { id: Some(id(b'b')), own_id: id(b'a') };
+        let own_id = "a".repeat(32).parse().expect("the ID parses");
+        let cluster = ForeignCluster { id: None, own_id };
         let mut streak = RejectionStreak::new(cluster);
         tokio::time::advance(TIMEOUT).await;
         streak.record(0, ip("127.0.0.1"));
