@@ -173,6 +173,14 @@ func (c *clusterCall) send(
 		stop()
 		return found, err
 	}
+
+	// The error may say that the request was not applied, so an attempt that still waits for a lookup
+	// or a connection must not send it later.
+	for _, attempt := range retryState.attempts {
+		if !attempt.isAmbiguous() {
+			attempt.cancel()
+		}
+	}
 	go func() {
 		defer stop()
 		for ; pending > 0; pending-- {

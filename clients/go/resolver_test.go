@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -237,5 +238,38 @@ func TestOnlyNoSuchNameClearsTheKeptAddresses(t *testing.T) {
 		if resolver.hasAddress("a.test:1") != isKept {
 			t.Errorf("%v: kept: %v", failure, !isKept)
 		}
+	}
+}
+
+func TestAcquireThatFailedDuringLookupIsNotSentAfterwards(t *testing.T) {
+	var wasSent atomic.Bool
+	node := newNode(t, func(request *received) responder {
+		if request.path == "/v1/locks/a" {
+			wasSent.Store(true)
+		}
+		return healthyWithStatus(request)
+	})
+	responds := make(chan struct{})
+	client, _ := newNamedClient(t, node, func(context.Context, string) ([]string, error) {
+		<-responds
+		return []string{"127.0.0.1"}, nil
+	}, "a.test")
+
+	timeout := client.timeout
+	client.timeout = 100 * time.Millisecond
+	if _, err := client.Lock(ctx, "a"); !errors.Is(err, ErrUnreachable) {
+		t.Fatalf("got %v, want ErrUnreachable", err)
+	}
+
+	// An attempt that still waited for the lookup would be sent before these calls have ended.
+	client.timeout = timeout
+	close(responds)
+	for i := 0; i < 10; i++ {
+		if _, err := client.Status(ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if wasSent.Load() {
+		t.Fatal("the acquire was sent after its error had said that it was not applied")
 	}
 }
