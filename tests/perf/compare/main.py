@@ -15,13 +15,12 @@ import tempfile
 import tomllib
 from pathlib import Path
 
-import delay
 import measure
 from measure import FULL, QUICK, Plan
 from report import render
 from results import BASELINE, ETCD, OARLOCK, REDIS, MeasurementError, Results
 from servers import System, read_version
-from testbed import binary
+from testbed import binary, delay
 
 LOAD_MANIFEST = Path(__file__).parent / "load/Cargo.toml"
 

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import delay
 from results import (
     DELAYED_CLIENTS,
     DELAYED_FOLLOWER,
@@ -27,7 +26,7 @@ from results import (
     load_name,
 )
 from servers import Server, Servers, System, running
-from testbed import ENVIRONMENT, TIMEOUT_S
+from testbed import ENVIRONMENT, TIMEOUT_S, delay
 
 
 @dataclass(frozen=True)

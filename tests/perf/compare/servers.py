@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import delay
 from results import MeasurementError
 from testbed import (
     ENVIRONMENT,
@@ -21,6 +20,7 @@ from testbed import (
     STABLE_TIMEOUTS,
     TIMEOUT_S,
     Cluster,
+    delay,
     encode_redis,
     eventually,
     reserve_port,

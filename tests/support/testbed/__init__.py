@@ -11,6 +11,7 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
     cluster.py    a group of nodes, its credentials and the CLI
     node.py       one process: its configuration, signals and HTTP API
     balancer.py   HAProxy in front of a cluster
+    delay.py      a proxy that delays the connections between nodes
     protocols.py  one HTTP request, and the encoding of a Redis command
     issuer.py     a stand-in for GitHub as the issuer of JWTs
     action.py     the GitHub action, without its download of a release

@@ -12,7 +12,8 @@ import statistics
 import threading
 import time
 
-from testbed import HOST, TIMEOUT_S, reserve_port
+from .ports import HOST, reserve_port
+from .waiting import TIMEOUT_S
 
 ROUND_TRIP_MS = 70
 
