@@ -19,7 +19,7 @@ import measure
 from measure import FULL, QUICK, Plan
 from report import render
 from results import BASELINE, ETCD, OARLOCK, REDIS, MeasurementError, Results
-from servers import System, read_version
+from servers import DELAYED_LINK, System, read_version
 from testbed import binary, delay
 
 LOAD_MANIFEST = Path(__file__).parent / "load/Cargo.toml"
@@ -134,10 +134,11 @@ def cargo_build(*arguments: str | Path) -> None:
 
 def measure_round_trip_ms(plan: Plan) -> float:
     """Returns the real round trip through a proxy. Fails if the proxy would distort the latencies."""
-    round_trip_ms = delay.measure_round_trip_ms()
-    if not delay.ROUND_TRIP_MS <= round_trip_ms <= delay.ROUND_TRIP_MS + plan.proxy_overhead_ms_max:
+    wanted_ms = DELAYED_LINK.round_trip_ms
+    round_trip_ms = delay.measure_round_trip_ms(DELAYED_LINK)
+    if not wanted_ms <= round_trip_ms <= wanted_ms + plan.proxy_overhead_ms_max:
         raise MeasurementError(
-            f"a round trip through the proxy takes {round_trip_ms:.1f} ms instead of {delay.ROUND_TRIP_MS} ms; "
+            f"a round trip through the proxy takes {round_trip_ms:.1f} ms instead of {wanted_ms} ms; "
             "run the comparison on an idle machine"
         )
     return round_trip_ms

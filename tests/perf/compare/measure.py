@@ -25,8 +25,8 @@ from results import (
     Results,
     load_name,
 )
-from servers import Server, Servers, System, running
-from testbed import ENVIRONMENT, TIMEOUT_S, delay
+from servers import DELAYED_LINK, Server, Servers, System, running
+from testbed import ENVIRONMENT, TIMEOUT_S
 
 
 @dataclass(frozen=True)
@@ -162,6 +162,6 @@ def measure_delayed_latency(load: Load) -> Measurements:
     ):
         figures = load.throughput("pairs", clients, load.plan.delayed_ms, server=find_server())
         # A grant needs a quorum, and therefore at least one round trip.
-        if figures["p50_ms"] < delay.ROUND_TRIP_MS:
+        if figures["p50_ms"] < DELAYED_LINK.round_trip_ms:
             raise MeasurementError(f"the nodes of {load.system.name} bypass the delaying proxies: {figures}")
         yield name, figures

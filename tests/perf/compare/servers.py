@@ -33,6 +33,9 @@ ETCD_VERSION_MIN = (3, 5)
 #: The counterpart of `STABLE_TIMEOUTS`.
 ETCD_STABLE_TIMEOUTS = ["--heartbeat-interval=300", "--election-timeout=3000"]
 
+#: The link between the nodes of a delayed system.
+DELAYED_LINK = delay.Link(round_trip_ms=70)
+
 
 @dataclass(frozen=True)
 class System:
@@ -108,7 +111,7 @@ def _start_oarlock(cleanup: contextlib.ExitStack, program: str, has_stable_timeo
     cluster = cleanup.enter_context(Cluster(STABLE_TIMEOUTS if has_stable_timeouts else {}, program=program))
     if is_delayed:
         for node in cluster.nodes:
-            node.advertised_peer_port = delay.start_proxy(cleanup, node.peer_port)
+            node.advertised_peer_port = delay.start_proxy(cleanup, node.peer_port, DELAYED_LINK)
     cluster.start()
     cluster.wait_for_highest_level()
 
@@ -119,7 +122,7 @@ def _start_oarlock(cleanup: contextlib.ExitStack, program: str, has_stable_timeo
 def _start_etcd(cleanup: contextlib.ExitStack, program: str, has_stable_timeouts: bool, is_delayed: bool) -> Servers:
     peer_ports = {f"member-{number}": reserve_port(cleanup) for number in (1, 2, 3)}
     advertised_urls = {
-        name: f"http://{HOST}:{delay.start_proxy(cleanup, port) if is_delayed else port}"
+        name: f"http://{HOST}:{delay.start_proxy(cleanup, port, DELAYED_LINK) if is_delayed else port}"
         for name, port in peer_ports.items()
     }
     initial_cluster = ",".join(f"{name}={url}" for name, url in advertised_urls.items())

@@ -7,15 +7,15 @@ acknowledgements, which hardly matter for small messages on open connections.
 
 import contextlib
 import queue
+import random
 import socket
 import statistics
 import threading
 import time
+from dataclasses import dataclass
 
 from .ports import HOST, reserve_port
 from .waiting import TIMEOUT_S
-
-ROUND_TRIP_MS = 70
 
 #: The chunks in flight in one direction of a connection. Beyond that, the proxy stops reading.
 CHUNKS_MAX = 4096
@@ -24,22 +24,35 @@ CHUNKS_MAX = 4096
 Chunks = queue.Queue[tuple[bytes, float]]
 
 
-def start_proxy(cleanup: contextlib.ExitStack, target_port: int) -> int:
+@dataclass
+class Link:
+    """The delays of any number of proxies. A change applies to the data that they read from then on."""
+
+    round_trip_ms: float = 0
+    #: The limit of a random extra delay for each chunk, in each direction. Chunks keep their order.
+    jitter_ms: float = 0
+
+    def next_delay_s(self) -> float:
+        """Returns the delay of one chunk in one direction."""
+        return (self.round_trip_ms / 2 + random.uniform(0, self.jitter_ms)) / 1000
+
+
+def start_proxy(cleanup: contextlib.ExitStack, target_port: int, link: Link) -> int:
     """Accepts connections for `target_port` until `cleanup` is closed. Returns the port of the proxy."""
     port = reserve_port(cleanup)
     listener = cleanup.enter_context(socket.create_server((HOST, port)))
     # Closing the socket would not wake the thread that waits in `accept`.
     cleanup.callback(listener.shutdown, socket.SHUT_RDWR)
-    threading.Thread(target=_accept, args=(listener, target_port), daemon=True).start()
+    threading.Thread(target=_accept, args=(listener, target_port, link), daemon=True).start()
     return port
 
 
-def measure_round_trip_ms() -> float:
+def measure_round_trip_ms(link: Link) -> float:
     """Returns the median time in which a byte passes through a proxy and back."""
     with contextlib.ExitStack() as cleanup:
         listener = cleanup.enter_context(socket.create_server((HOST, reserve_port(cleanup))))
         listener.settimeout(TIMEOUT_S)
-        proxy_port = start_proxy(cleanup, listener.getsockname()[1])
+        proxy_port = start_proxy(cleanup, listener.getsockname()[1], link)
         client = cleanup.enter_context(socket.create_connection((HOST, proxy_port), TIMEOUT_S))
         server = cleanup.enter_context(listener.accept()[0])
         server.settimeout(TIMEOUT_S)
@@ -54,14 +67,14 @@ def measure_round_trip_ms() -> float:
     return statistics.median(round_trips_ms)
 
 
-def _accept(listener: socket.socket, target_port: int) -> None:
+def _accept(listener: socket.socket, target_port: int, link: Link) -> None:
     with contextlib.suppress(OSError):
         while True:
             source, _ = listener.accept()
-            threading.Thread(target=_serve, args=(source, target_port), daemon=True).start()
+            threading.Thread(target=_serve, args=(source, target_port, link), daemon=True).start()
 
 
-def _serve(source: socket.socket, target_port: int) -> None:
+def _serve(source: socket.socket, target_port: int, link: Link) -> None:
     """Forwards one connection until both directions have ended."""
     # If the target has not started yet, the connection is closed, and its peer connects again.
     with source, contextlib.suppress(OSError), socket.create_connection((HOST, target_port)) as target:
@@ -70,7 +83,7 @@ def _serve(source: socket.socket, target_port: int) -> None:
             writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             # Reading continues while earlier data waits, or the delays would add up.
             chunks = Chunks(CHUNKS_MAX)
-            threads.append(threading.Thread(target=_receive, args=(reader, chunks), daemon=True))
+            threads.append(threading.Thread(target=_receive, args=(reader, chunks, link), daemon=True))
             threads.append(threading.Thread(target=_deliver, args=(writer, chunks), daemon=True))
 
         for thread in threads:
@@ -79,12 +92,11 @@ def _serve(source: socket.socket, target_port: int) -> None:
             thread.join()
 
 
-def _receive(reader: socket.socket, chunks: Chunks) -> None:
-    delay_s = ROUND_TRIP_MS / 2 / 1000
+def _receive(reader: socket.socket, chunks: Chunks, link: Link) -> None:
     with contextlib.suppress(OSError):
         while data := reader.recv(65_536):
-            chunks.put((data, time.monotonic() + delay_s))
-    chunks.put((b"", time.monotonic() + delay_s))
+            chunks.put((data, time.monotonic() + link.next_delay_s()))
+    chunks.put((b"", time.monotonic() + link.next_delay_s()))
 
 
 def _deliver(writer: socket.socket, chunks: Chunks) -> None:
