@@ -1,6 +1,6 @@
-# Runs many seeds of the simulation, the differential test and the whole conformance suite. It also tests
-# the tests: each injected bug and each mutant of the lock state machine must make one fail. This takes
-# hours, so it does not run for pull requests.
+# Runs many seeds of the simulation, the comparisons with the latest release and the whole conformance
+# suite. It also tests the tests: each injected bug and each mutant of the lock state machine must make
+# one fail. This takes hours, so it does not run for pull requests.
 name: weekly
 on:
   schedule:
@@ -31,6 +31,18 @@ jobs:
           fetch-depth: 0
       - run: rustup toolchain install
       - run: tests/long differential 1 2 3
+  ordinary:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with:
+          persist-credentials: false
+          # The test builds an earlier release from the history.
+          fetch-depth: 0
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: .ci/in-container tests/long ordinary
   conformance:
     strategy:
       fail-fast: false
