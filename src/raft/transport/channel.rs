@@ -22,7 +22,6 @@ use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::mutex::lock;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clock;
 use crate::transport::connection::{
     AcceptedStream, PeerConnection, PendingResponse, TaskGuard, silence_max,
 };
@@ -31,6 +30,7 @@ use crate::transport::handshake::{self, HandshakeResult};
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
 use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
+use crate::transport::timeout_history::TimeoutHistory;
 use crate::transport::wire::{
     self, ACCEPTS_REVERSE, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose, Request, Response,
 };
@@ -53,10 +53,6 @@ const FAILURES_LOGGED: u32 = 10;
 /// A member's address is treated as unresponsive after this many consecutive attempts without a
 /// welcome. A single attempt can time out merely because this process was paused.
 const SILENT_ATTEMPTS: u32 = 2;
-
-/// A link is unfit for forwarding while two of its connections have timed out within this time. With a
-/// wrong MTU, each handshake succeeds, and the first large request blocks the connection for 3 s.
-const REPEATED_TIMEOUT_WINDOW: Duration = Duration::from_secs(10);
 
 /// The error of a connection attempt, shared by all callers that waited for it.
 type AttemptError = Arc<io::Error>;
@@ -92,8 +88,7 @@ struct RemoteEnd {
     attempts_since_welcome: AtomicU32,
     /// Whether the peer's latest welcome had the flag [`ACCEPTS_REVERSE`].
     accepts_reverse: AtomicBool,
-    /// The last two times at which an open connection has timed out, the earlier one first.
-    timed_out_at: Mutex<[Option<Instant>; 2]>,
+    timeouts: Mutex<TimeoutHistory>,
 }
 
 /// The addresses at which a peer may be found, and the instance that is expected there.
@@ -131,7 +126,7 @@ impl PeerChannel {
             // The peer's welcome, its response to the hello, announces whether it supports reverse
             // connections, which this node dials to receive the peer's forwarded requests.
             accepts_reverse: AtomicBool::new(false),
-            timed_out_at: Mutex::default(),
+            timeouts: Mutex::default(),
         };
         Self {
             remote: Arc::new(remote),
@@ -272,18 +267,19 @@ impl PeerChannel {
         }
     }
 
-    /// Returns whether there is an open connection for forwarded requests, on a link that carries them.
+    /// Returns whether the [connection for forwarded requests](Self::forwarding_connection) is open,
+    /// on a link that carries them.
     pub(super) fn can_forward(&self) -> bool {
-        let is_open = self.is_connected() || self.remote.reverse_connection().is_some();
-        is_open && !self.remote.keeps_timing_out()
+        if self.remote.reverse_connection().is_some() {
+            return !self.remote.local.reverse_connections.keep_timing_out(self.remote.peer);
+        }
+        self.is_connected() && !lock(&self.remote.timeouts).keeps_timing_out()
     }
 
-    /// Returns the connection for a forwarded request. While this node has none of its own, that is
-    /// the [reverse connection](super::reverse) that the peer has opened.
+    /// Returns the connection for a forwarded request: the [reverse connection](super::reverse) that
+    /// the peer has opened, or else that of this channel.
     pub(super) async fn forwarding_connection(&self) -> io::Result<PeerConnection> {
-        if !self.is_connected()
-            && let Some(connection) = self.remote.reverse_connection()
-        {
+        if let Some(connection) = self.remote.reverse_connection() {
             return Ok(connection);
         }
         self.connection().await
@@ -509,18 +505,9 @@ impl RemoteEnd {
     }
 
     fn note_broken_connection(&self, error: &io::Error) {
-        if error.kind() == io::ErrorKind::TimedOut {
-            let mut timed_out_at = lock(&self.timed_out_at);
-            *timed_out_at = [timed_out_at[1], Some(clock::now())];
-        }
+        lock(&self.timeouts).record_failure(error);
         // The attempt that opened this connection has ended any series of failures.
         self.note_failure(&error.to_string(), 0);
-    }
-
-    fn keeps_timing_out(&self) -> bool {
-        let [earlier, _] = *lock(&self.timed_out_at);
-        earlier
-            .is_some_and(|at| clock::now().saturating_duration_since(at) < REPEATED_TIMEOUT_WINDOW)
     }
 
     /// Records that a connection ended or could not be established, after `failures` earlier

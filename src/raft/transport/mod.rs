@@ -58,6 +58,7 @@ mod snapshot_receiver;
 pub mod stream;
 #[cfg(test)]
 mod tests;
+mod timeout_history;
 pub mod tls;
 pub mod verification;
 pub mod wire;

@@ -11,9 +11,11 @@
 //!  leader <─ control connection ─X─ follower     blocked
 //! ```
 //!
-//! So a follower that receives heartbeats can also forward. It prefers its own control connection,
-//! which works with every release. The requests do not share the leader's control connection,
-//! because large responses would delay the heartbeats.
+//! So a follower that receives heartbeats can also forward. It uses the reverse connection whenever
+//! that is open, so forwarding depends on the same direction as the heartbeats, and a rule that comes
+//! and goes interrupts nothing. Its own control connection serves only without a reverse one, as with
+//! a leader of an older release. The requests do not share the leader's control connection, because
+//! large responses would delay the heartbeats.
 //!
 //! The handshake is the usual one, and the roles change after it. The rules for accepting a process
 //! depend on who has dialed, and thus apply unchanged.
@@ -38,8 +40,8 @@ use crate::transport::session::{self, ConnectionEnd};
 use crate::transport::verification::ConnectionGuard;
 use crate::transport::wire::Purpose;
 
-/// Interval at which missing reverse connections are opened. It is far below the 3 s after which a
-/// peer gives up its own connection.
+/// Interval at which missing reverse connections are opened. Meanwhile, the peer forwards on its own
+/// connection, if it can.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps a reverse connection open to every peer that accepts one, and serves the requests on it.
@@ -96,12 +98,19 @@ pub(super) async fn adopt(
     guard: Option<ConnectionGuard>,
 ) {
     stream.reader.set_bounds(Purpose::Reverse.frame_bytes_max(), silence_max(Purpose::Reverse));
-    let on_failure = move |error| tracing::debug!(peer, %error, "reverse connection ended");
+    let observer = Arc::clone(&local);
+    let on_failure = move |error| {
+        tracing::debug!(peer, %error, "reverse connection ended");
+        observer.reverse_connections.record_failure(peer, &error);
+    };
     let connection = Arc::new(local.spawn_connection(peer, (stream, guard), on_failure));
     local.reverse_connections.insert(peer, &connection);
 
     tokio::select! {
         () = connection.closed() => {}
-        _ = local.await_removal(peer) => connection.close(),
+        _ = local.await_removal(peer) => {
+            connection.close();
+            local.reverse_connections.remove(peer);
+        }
     }
 }

@@ -73,6 +73,19 @@ async fn single_and_batched_requests_use_reverse_connection() {
     }
 }
 
+/// A firewall rule that comes and goes would interrupt every request on the follower's own connection.
+#[tokio::test]
+async fn reverse_connection_is_used_although_own_connection_is_open() {
+    let pair = OneWayPair::start().await;
+    let follower_peers = Peers::new(Arc::clone(&pair.follower.local), Arc::new(Tcp));
+    let to_leader = follower_peers.upsert(pair.leader.id, &pair.leader.address, 0);
+    let own = to_leader.control.connection().await.expect("the leader accepts the connection");
+
+    let in_use = to_leader.control.forwarding_connection().await.expect("a connection is open");
+    own.close();
+    assert!(in_use.is_open());
+}
+
 #[tokio::test]
 async fn broken_reverse_connection_is_reopened() {
     let pair = OneWayPair::start().await;
