@@ -43,6 +43,7 @@ mod tests {
     use oarlock_protocols::net::protocol::{Peer, Protocol as _};
     use oarlock_protocols::net::slow_reader::WriteTimeoutMode;
     use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
+    use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
     use oarlock_service::identity::auth::credential::Quotas;
     use oarlock_service::identity::auth::permission::Permission;
     use oarlock_service::request::RequestContext;
@@ -90,6 +91,7 @@ mod tests {
                 certificate: None,
                 slot: ConnectionSlot::default(),
                 write_timeout: WriteTimeoutMode::default(),
+                connected_after: Checkpoint::default(),
             };
             let never = std::future::pending();
             tokio::spawn(self.api.connection(Box::new(server), peer, Box::pin(never)));

@@ -40,6 +40,7 @@ use oarlock_raft::transport::wire::PROTOCOL;
 use oarlock_raft::transport::{NetworkFactory, Peers, reverse};
 use oarlock_service::replicator::ReplicationCallbacks;
 use oarlock_service::rpc::messages::NodeId;
+use oarlock_service::telemetry::observer::LateWriteReason;
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_service::{Options, Service};
 use oarlock_storage::blocking::blocking;
@@ -484,6 +485,9 @@ fn register_handlers(
     let _ = handlers.call.set(Box::new(move |credential_id, request| {
         traces.forwarded(ReplicationCallbacks::call(&*callbacks, credential_id, request))
     }));
+    let observed = Arc::clone(service);
+    let count_late_call = move || observed.observer().late_write(LateWriteReason::Delayed);
+    let _ = handlers.late_call.set(Box::new(count_late_call));
     let replicator = Arc::clone(replicator);
     let _ = handlers.beacon.set(Box::new(move |beacon| replicator.receive_beacon(beacon)));
     let _ = handlers.raft.set(Arc::new(raft));

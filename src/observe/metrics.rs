@@ -17,7 +17,7 @@ use oarlock_core::outcome::{FailedLease, Outcome};
 use oarlock_core::time::ms;
 use oarlock_service::gateway::admin::status::NodeState;
 use oarlock_service::telemetry::labels;
-use oarlock_service::telemetry::observer::Observer;
+use oarlock_service::telemetry::observer::{LateWriteReason, Observer};
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -64,6 +64,7 @@ pub struct Metrics {
     leaderships: Counter,
     protocols: ProtocolMetrics,
     grants_unheard: Counter,
+    late_writes: Family<Label, Counter>,
     commit_seconds: Histogram,
     commands_per_entry: Histogram,
     fsync_seconds: Histogram,
@@ -83,6 +84,24 @@ struct ProtocolMetrics {
     request_seconds: Histogram,
     redis_replies: Family<Label, Counter>,
     redis_command_seconds: Histogram,
+}
+
+/// Registers the counter of late writes. Each reason starts at zero, so that `increase` sees its
+/// first write.
+fn late_writes(r: &mut Registry) -> Family<Label, Counter> {
+    let late_writes: Family<Label, Counter> = family(
+        r,
+        "late_writes",
+        &["reason"],
+        "Writes that were stopped so that they cannot affect a later holder: not sent, because the \
+         client had `disconnected` or the node had `paused`; `interrupted` by a disconnect, with an \
+         unknown outcome; or rejected by the leader as `delayed`, and sent again if the client was \
+         still connected",
+    );
+    for reason in LateWriteReason::ALL {
+        late_writes.get_or_create(&[("reason", reason.label())]).inc_by(0);
+    }
+    late_writes
 }
 
 impl ProtocolMetrics {
@@ -209,6 +228,7 @@ impl Metrics {
                 "grants_unheard",
                 "Grants that may not have been delivered, because the client disconnected",
             ),
+            late_writes: late_writes(r),
             commit_seconds: add(r, "commit_seconds", "Time from proposal to apply", latency()),
             commands_per_entry: add(r, "commands_per_entry", "Commands in one log entry", batch()),
             fsync_seconds: add(r, "fsync_seconds", "Duration of an fsync of the log", latency()),
@@ -374,6 +394,10 @@ impl Observer for Metrics {
 
     fn grant_unread(&self) {
         self.grants_unheard.inc();
+    }
+
+    fn late_write(&self, reason: LateWriteReason) {
+        self.late_writes.get_or_create(&[("reason", reason.label())]).inc();
     }
 
     fn backup_confirmed(&self) {

@@ -4,12 +4,14 @@
 //! request needs. `gateway::forwarding::cancellation` describes the effects of a cancellation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::ids::Token;
+use tokio::sync::Notify;
 
 use crate::access::caller::Caller;
+use crate::gateway::forwarding::pause_detector::Checkpoint;
 use crate::rpc::messages::REQUEST_DEADLINE;
 
 /// The caller, deadline and cancellation that apply to the service calls of one client request.
@@ -64,7 +66,7 @@ impl RequestContext {
         self.cancellation.as_ref().is_some_and(Cancellation::is_cancelled)
     }
 
-    /// Returns the fencing token of [`Cancellation::cancel_after`], if the client has disconnected.
+    /// Returns a fencing token that is older than the disconnect, if the client has disconnected.
     pub(crate) fn token_at_disconnect(&self) -> Option<Token> {
         self.cancellation.as_ref()?.0.token_at_disconnect.get().copied()
     }
@@ -107,6 +109,9 @@ pub struct Cancellation(Arc<CancellationFlags>);
 #[derive(Debug, Default)]
 struct CancellationFlags {
     is_cancelled: AtomicBool,
+    cancel_signal: Notify,
+    /// A moment before the arrival of the client's latest input.
+    before_input: Mutex<Checkpoint>,
     has_possible_grant: AtomicBool,
     token_at_disconnect: OnceLock<Token>,
 }
@@ -115,16 +120,36 @@ impl Cancellation {
     /// Cancels the client's requests. This cannot be undone.
     pub fn cancel(&self) {
         self.0.is_cancelled.store(true, Ordering::Release);
+        self.0.cancel_signal.notify_waiters();
     }
 
-    /// Like [`Self::cancel`]. The grants up to `token` are known to be older than the disconnect.
-    pub fn cancel_after(&self, token: Token) {
-        self.0.token_at_disconnect.get_or_init(|| token);
+    /// Like [`Self::cancel`], for a client that was still connected at `checkpoint`.
+    pub fn cancel_after(&self, checkpoint: Checkpoint) {
+        self.0.token_at_disconnect.get_or_init(|| checkpoint.token());
         self.cancel();
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
         self.0.is_cancelled.load(Ordering::Acquire)
+    }
+
+    /// Completes when the requests are cancelled.
+    pub(crate) async fn cancelled(&self) {
+        // Register before checking the flag, so that no cancellation is missed.
+        let cancel_signal = self.0.cancel_signal.notified();
+        if !self.is_cancelled() {
+            cancel_signal.await;
+        }
+    }
+
+    /// Records that the client's latest input has arrived after `checkpoint`.
+    pub fn record_input_after(&self, checkpoint: Checkpoint) {
+        *self.0.before_input.lock().unwrap_or_else(PoisonError::into_inner) = checkpoint;
+    }
+
+    /// Returns a moment before the arrival of the client's latest input.
+    pub fn before_input(&self) -> Checkpoint {
+        *self.0.before_input.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a response may contain a new grant. If the connection breaks before the client

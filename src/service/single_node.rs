@@ -165,6 +165,20 @@ impl SingleNode {
     }
 }
 
+/// Applies a delayed command if its caller stops waiting, because Raft cannot take a proposal back.
+struct ProposalGuard<'a> {
+    node: &'a SingleNode,
+    command: Option<&'a Command>,
+}
+
+impl Drop for ProposalGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(command) = self.command {
+            self.node.propose_detached(command.clone());
+        }
+    }
+}
+
 impl Replicator for SingleNode {
     fn writes_level(&self, level: u16) -> bool {
         level <= self.level.load(Ordering::Relaxed)
@@ -174,7 +188,9 @@ impl Replicator for SingleNode {
         Box::pin(async move {
             let delay = *self.commit_delay.lock().unwrap_or_else(PoisonError::into_inner);
             if !delay.is_zero() {
+                let mut proposal = ProposalGuard { node: self, command: Some(&command) };
                 tokio::time::sleep(delay).await;
+                proposal.command.take();
             }
             // Fails if a test has taken the leadership away.
             self.read_barrier().await?;

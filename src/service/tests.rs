@@ -6,7 +6,6 @@ mod batches;
 mod cancellation;
 mod chunked;
 mod closed_clients;
-mod conditions;
 mod failures;
 mod holders;
 pub(crate) mod issuer;
@@ -63,13 +62,7 @@ enum ForwardFailure {
     /// The request is applied, but its response is lost.
     BrokenAfter,
     Hangs,
-    /// No failure. This lets a later request fail.
-    Arrives,
-    /// The request arrives after [`STALL_TIME`].
-    Stalls,
 }
-
-const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// A follower whose forwarded requests fail as scripted. Later requests reach the leader.
 struct Follower {
@@ -162,13 +155,7 @@ impl Replicator for Follower {
                     Err(ForwardError::Broken("reset".to_owned()))
                 }
                 Some(ForwardFailure::Hangs) => std::future::pending().await,
-                Some(ForwardFailure::Stalls) => {
-                    sleep(STALL_TIME).await;
-                    self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
-                }
-                Some(ForwardFailure::Arrives) | None => {
-                    self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
-                }
+                None => self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote),
             }
         })
     }
@@ -587,8 +574,7 @@ async fn force_release_of_all_holders_is_not_retried() {
     let command = Command::from(Operation::ForceRelease {
         name: name(),
         target: ForceTarget::All,
-        // The tests of `conditions` cover the form without a lock-delay.
-        lock_delay: Some(LockDelay::NONE),
+        lock_delay: None,
         reason: Reason::new("stuck").expect("the reason is valid"),
     });
     let result = submit(&pair.local, RpcRequest::Propose(command)).await;

@@ -104,7 +104,7 @@ impl App {
 
     /// Returns a copy for a new connection. Its requests are cancelled if that client disconnects.
     pub(super) fn for_connection(&self, peer: &Peer) -> Self {
-        let client = Client::new(&self.service.pauses, &peer.slot);
+        let client = Client::new(&self.service.pauses, peer);
         Self { request: client.request(Caller::default()), client, ..self.clone() }
     }
 

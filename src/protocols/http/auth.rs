@@ -166,6 +166,7 @@ fn is_own_address(host: &str, local_ip: Option<IpAddr>) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue};
+    use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 
     use super::*;
 
@@ -179,6 +180,7 @@ mod tests {
                 certificate: None,
                 slot: crate::net::connections::ConnectionSlot::default(),
                 write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
+                connected_after: Checkpoint::default(),
             }
         };
         let from = peer("127.0.0.1:5");

@@ -8,7 +8,7 @@
 //! | the input ends | the request is |
 //! |---|---|
 //! | with a reset, or after [`HALF_CLOSE_WINDOW`] without data | cancelled |
-//! | while the node catches up after a process pause, so the timing is unknown | cancelled |
+//! | after data that may have waited during a process pause, so the timing is unknown | cancelled |
 //! | right after other data, while a request has waited for [`HALF_CLOSE_WAIT_MAX`] | cancelled |
 //! | right after the request | served |
 //! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
@@ -26,15 +26,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::forwarding::pause_detector::ProcessPauseDetector;
+use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, ProcessPauseDetector};
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::arrivals::ArrivalTracker;
 use super::connections::ConnectionSlot;
-use super::protocol::ClientStream;
+use super::protocol::{ClientStream, Peer};
 
 /// EOF within this time after the last data is a half-close. A later EOF is a disconnect.
 ///
@@ -76,12 +77,14 @@ struct ClientState {
 }
 
 impl Client {
-    pub(crate) fn new(pauses: &Arc<ProcessPauseDetector>, slot: &ConnectionSlot) -> Self {
-        Self(Arc::new(ClientState {
+    pub(crate) fn new(pauses: &Arc<ProcessPauseDetector>, peer: &Peer) -> Self {
+        let state = ClientState {
             pauses: Arc::clone(pauses),
-            slot: slot.clone(),
+            slot: peer.slot.clone(),
             ..ClientState::default()
-        }))
+        };
+        state.cancellation.record_input_after(peer.connected_after);
+        Self(Arc::new(state))
     }
 
     pub(crate) fn slot(&self) -> &ConnectionSlot {
@@ -170,7 +173,7 @@ impl Client {
 
     /// Cancels all requests of this client, which will read no more responses.
     pub(crate) fn cancel(&self) {
-        self.0.cancellation.cancel_after(self.0.pauses.observed_token());
+        self.0.cancellation.cancel_after(self.0.pauses.checkpoint());
     }
 
     /// Records that the connection broke before the client read its last responses. If one of them
@@ -195,14 +198,20 @@ impl Client {
         }
     }
 
-    fn record_eof(&self, is_disconnect: bool) {
+    /// Whether the latest input may have waited during a pause that outlasts the timeout of any client.
+    pub(crate) fn may_have_timed_out(&self) -> bool {
+        self.0.pauses.has_paused_long_since(self.0.cancellation.before_input())
+    }
+
+    /// Records the end of the input, which has arrived after `connected_at`.
+    fn record_eof(&self, is_disconnect: bool, connected_at: Checkpoint) {
         if self.is_eof() {
             return;
         }
 
         // After a process pause, the request may have been in the socket long before its EOF.
-        if is_disconnect || self.0.pauses.is_catching_up() {
-            self.cancel();
+        if is_disconnect || self.0.pauses.has_paused_since(self.0.cancellation.before_input()) {
+            self.0.cancellation.cancel_after(connected_at);
         }
         self.0.is_eof.store(true, Ordering::Release);
         self.0.eof_signal.notify_waiters();
@@ -222,13 +231,15 @@ impl Drop for AbortDelay<'_> {
 pub(crate) struct WatchedStream {
     stream: ClientStream,
     client: Client,
+    arrivals: ArrivalTracker,
     /// Time of the first read that returned `Pending` since data last arrived.
     idle_since: Option<Instant>,
 }
 
 impl WatchedStream {
     pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
-        Self { stream, client, idle_since: None }
+        let arrivals = ArrivalTracker::new(&client.0.pauses, client.0.cancellation.before_input());
+        Self { stream, client, arrivals, idle_since: None }
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -245,15 +256,22 @@ impl AsyncRead for WatchedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let capacity = buffer.remaining();
-        let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
+        let Self { stream, arrivals, .. } = &mut *self;
+        let polled = arrivals.poll(context, |context| Pin::new(stream).poll_read(context, buffer));
+        let Poll::Ready(result) = polled else {
             self.idle_since.get_or_insert_with(Instant::now);
             return Poll::Pending;
         };
 
+        let arrived_after = self.arrivals.empty_at();
+
         // A read of no bytes means EOF, unless the buffer had no space for any.
         let is_eof = capacity > 0 && buffer.remaining() >= capacity;
         match result {
-            Ok(()) if !is_eof => self.idle_since = None,
+            Ok(()) if !is_eof => {
+                self.idle_since = None;
+                self.client.0.cancellation.record_input_after(arrived_after);
+            }
             // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
                 // A process that exits with unread data resets its connection. Any other error
@@ -263,7 +281,7 @@ impl AsyncRead for WatchedStream {
                     self.client.0.is_lost.store(true, Ordering::Release);
                 }
                 let is_disconnect = true;
-                self.client.record_eof(is_disconnect);
+                self.client.record_eof(is_disconnect, arrived_after);
                 return Poll::Ready(Err(error));
             }
             // A TLS client may close without `close_notify`, which is reported as `UnexpectedEof`.
@@ -275,7 +293,7 @@ impl AsyncRead for WatchedStream {
                 let is_disconnect = self
                     .idle_since
                     .is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WINDOW);
-                self.client.record_eof(is_disconnect);
+                self.client.record_eof(is_disconnect, arrived_after);
             }
         }
         Poll::Ready(Ok(()))

@@ -17,10 +17,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, wait_for_socket_poll};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use super::arrivals::ArrivalTracker;
 use super::connections::{ConnectionLimit, SlotGuard};
 use super::protocol::{ClientStream, CloseReason, Peer, Protocol};
 use super::slow_reader::WriteTimeoutMode;
@@ -103,6 +105,8 @@ async fn accept_connections(
 ) {
     let (stopping, _) = watch::channel(false);
     let mut tasks = JoinSet::new();
+    // The listener may have queued connections throughout the startup.
+    let backlog = ArrivalTracker::new(protocol.pauses(), Checkpoint::default());
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -117,10 +121,14 @@ async fn accept_connections(
                 limits.connections.sweep(|caller| protocol.is_valid(caller));
                 continue;
             }
-            accepted = poll_fn(|context| acceptor.poll_accept(context)) => accepted,
+            accepted = poll_fn(|context| backlog.poll(context, |it| acceptor.poll_accept(it))) => {
+                accepted
+            }
         };
         match accepted {
-            Ok(accepted) => spawn_connection(&mut tasks, accepted, &protocol, &limits, &stopping),
+            Ok(accepted) => {
+                spawn_connection(&mut tasks, accepted, &backlog, &protocol, &limits, &stopping)
+            }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -130,7 +138,7 @@ async fn accept_connections(
 
     // The clients in the backlog are already connected, and would not retry at another node.
     for accepted in acceptor.close() {
-        spawn_connection(&mut tasks, accepted, &protocol, &limits, &stopping);
+        spawn_connection(&mut tasks, accepted, &backlog, &protocol, &limits, &stopping);
     }
 
     // Ask every connection to finish its current response and close.
@@ -149,6 +157,7 @@ async fn accept_connections(
 fn spawn_connection(
     tasks: &mut JoinSet<()>,
     accepted: Box<dyn NewConnection>,
+    backlog: &ArrivalTracker,
     protocol: &Arc<dyn Protocol>,
     limits: &Limits,
     stopping: &watch::Sender<bool>,
@@ -163,6 +172,7 @@ fn spawn_connection(
         certificate: None,
         slot: slot.clone(),
         write_timeout: WriteTimeoutMode::default(),
+        connected_after: backlog.empty_at(),
     };
 
     // The table aborts the task if the connection is over the limit and too slow to close.
@@ -185,6 +195,12 @@ async fn connection(
     stopping: watch::Receiver<bool>,
     guard: SlotGuard,
 ) {
+    // tokio takes a new socket for empty until it has polled it. That would hide that its input may
+    // have waited during a pause.
+    if protocol.pauses().has_paused_since(peer.connected_after) {
+        Box::pin(wait_for_socket_poll()).await;
+    }
+
     let Some(opened) = accepted.open(&*protocol, &mut peer).await else { return };
     let end = CloseReason::wait_for(guard.0.clone(), opened.certificate_end, stopping).boxed();
     protocol.connection(opened.stream, peer, end).await;

@@ -32,6 +32,7 @@
 //! - `names` converts URL paths and the keys of other protocols to lock names.
 //! - `owner` builds the owner string for clients of other protocols.
 
+mod arrivals;
 pub mod connections;
 pub(crate) mod credentials;
 pub mod csrf;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, OptionFuture};
 use oarlock_service::REQUEST_DEADLINE;
 use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, ProcessPauseDetector};
 use oarlock_tls::crl::CertInvalid;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
@@ -38,6 +39,8 @@ pub struct Peer {
     /// `ConnectionSlot::charge_to` for each caller.
     pub slot: ConnectionSlot,
     pub write_timeout: WriteTimeoutMode,
+    /// A moment before the client connected.
+    pub connected_after: Checkpoint,
 }
 
 /// A client connection: TCP, with or without TLS.
@@ -70,6 +73,9 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// Whether a caller's credential has neither expired nor been revoked.
     fn is_valid(&self, caller: &Caller) -> bool;
+
+    /// Returns the pause detector of this node.
+    fn pauses(&self) -> &Arc<ProcessPauseDetector>;
 
     /// Returns true if a plaintext request can start with this byte. A TLS handshake starts with
     /// 22.

@@ -19,6 +19,7 @@ use bytes::Buf as _;
 use futures_util::future::BoxFuture;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::forwarding::pause_detector::ProcessPauseDetector;
 use oarlock_service::gateway::kv::OneOrMany;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -109,6 +110,10 @@ impl Protocol for Redis {
 
     fn is_valid(&self, caller: &Caller) -> bool {
         self.0.service.is_valid(caller)
+    }
+
+    fn pauses(&self) -> &Arc<ProcessPauseDetector> {
+        &self.0.service.pauses
     }
 
     fn is_plaintext(&self, first: u8) -> bool {

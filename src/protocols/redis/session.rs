@@ -204,7 +204,7 @@ impl Session {
     pub(super) async fn new(shared: Arc<ListenerState>, peer: Peer) -> Self {
         let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
         // `client` tracks disconnects and process pauses, after which a command may be obsolete.
-        let client = Client::new(&shared.service.pauses, &peer.slot);
+        let client = Client::new(&shared.service.pauses, &peer);
         let mut session = Self {
             // This label is displayed as the owner of the locks that the client acquires.
             owner: owner("redis client", Some(peer.address)),

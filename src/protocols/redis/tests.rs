@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use oarlock_service::replicator::Leadership;
 use oarlock_service::single_node::{self, SingleNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -49,6 +50,7 @@ fn peer() -> Peer {
         certificate: None,
         slot: crate::net::connections::ConnectionSlot::default(),
         write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
+        connected_after: Checkpoint::default(),
     }
 }
 

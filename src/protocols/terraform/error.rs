@@ -40,6 +40,12 @@ impl TerraformError {
         self.0.status() == StatusCode::GATEWAY_TIMEOUT
     }
 
+    /// Returns the error of a request whose earlier attempt has failed too. If that attempt may have
+    /// been applied, this error must not deny it.
+    pub(super) fn after(self, earlier: Self) -> Self {
+        if earlier.may_be_applied() { earlier } else { self }
+    }
+
     /// Reports that the lock or the state is held. `info` is the holder's lock info.
     pub(super) fn held(info: Vec<u8>) -> Self {
         Self(Box::new(typed_response(StatusCode::LOCKED, JSON, info)))

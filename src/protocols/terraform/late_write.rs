@@ -69,9 +69,9 @@ impl LateWrite<'_> {
 
             let replaces = Replaces::Version(state_token);
             match backend.write(Some(self.lock_id), self.compressed, self.writer, replaces).await {
-                // Another late write may have replaced the state since the comparison. Any error is
-                // safe to retry, because each attempt compares again and checks the lock.
-                Err(_) if attempts < ATTEMPTS_MAX => attempts += 1,
+                // Another write may have replaced the state since the comparison. Each attempt
+                // compares again, and checks the lock.
+                Err(error) if !error.may_be_applied() && attempts < ATTEMPTS_MAX => attempts += 1,
                 result => return result,
             }
         }

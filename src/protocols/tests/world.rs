@@ -16,6 +16,7 @@ use oarlock_core::feature_level::LEVEL;
 use oarlock_core::ids::LockName;
 use oarlock_observe::metrics::Metrics;
 use oarlock_service::Service;
+use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -306,6 +307,7 @@ pub(super) fn connect(protocol: &dyn Protocol) -> DuplexStream {
         certificate: None,
         slot: ConnectionSlot::default(),
         write_timeout: WriteTimeoutMode::default(),
+        connected_after: Checkpoint::default(),
     };
     tokio::spawn(protocol.connection(Box::new(server), peer, Box::pin(pending())));
     client

@@ -31,6 +31,8 @@ pub struct Handlers {
     /// Handles forwarded client requests. The future is dropped if the caller cancels or
     /// disconnects.
     pub call: OnceLock<CallHandler>,
+    /// Counts a forwarded request that was rejected as late.
+    pub late_call: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Receives beacons. Must not block.
     pub beacon: OnceLock<Box<dyn Fn(Beacon) + Send + Sync>>,
     /// Forwards a join request to the leader.

@@ -44,6 +44,11 @@ const STEP_MS: i64 = 25;
 /// usual transit, so without this allowance every copy of a large one could be rejected.
 const BYTES_PER_MS_MIN: u64 = 1_000;
 
+/// Whether a request id contains the time of its sender.
+pub(super) fn is_timed(id: u64) -> bool {
+    id & TIMED != 0
+}
+
 /// Creates the timed request ids of one node.
 pub(super) struct TimedIds {
     created_at: Instant,

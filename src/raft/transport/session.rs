@@ -28,7 +28,7 @@ use crate::transport::frame::{self, FrameReader, FramedStream};
 use crate::transport::handlers::Handlers;
 use crate::transport::handshake::{DIVERGED, InboundPeer};
 use crate::transport::heartbeat;
-use crate::transport::late_requests::TransitTracker;
+use crate::transport::late_requests::{TransitTracker, is_timed};
 use crate::transport::local_node::LocalNode;
 use crate::transport::snapshot_receiver::SnapshotAssembler;
 use crate::transport::verification::displaced;
@@ -288,6 +288,9 @@ impl PeerSession {
     /// request again, if its client is still connected.
     async fn reject_late(&self, id: u64) {
         tracing::debug!(peer = self.peer_id, "rejected a late forwarded request");
+        if let Some(count) = self.handlers.late_call.get() {
+            count();
+        }
         self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
     }
 
@@ -313,15 +316,28 @@ impl PeerSession {
             return;
         }
 
+        // The service has not started yet.
+        let Some(handler) = self.handlers.call.get() else {
+            self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
+            return;
+        };
+
+        // A client may exit right after its release, so that the cancellation follows the request at
+        // once. It must stop only a release that has to wait, as for a client of this node. A write by
+        // name is not late here, so it starts before the next message is read.
+        let mut call = handler(credential_id, request);
+        if is_timed(id)
+            && let Some(result) = call.as_mut().now_or_never()
+        {
+            self.send_response(id, &Response::Call(result)).await;
+            return;
+        }
+
         // Hold the lock while spawning, so that the task cannot remove its entry before it exists.
         let session = self.clone();
         let mut forwarded_requests = lock(&self.forwarded_requests);
         let task = tasks.spawn(async move {
-            let result = match session.handlers.call.get() {
-                Some(handler) => handler(credential_id, request).await,
-                // The service has not started yet.
-                None => Err(ServiceError::NotLeader(None)),
-            };
+            let result = call.await;
             lock(&session.forwarded_requests).remove(&id);
             session.send_response(id, &Response::Call(result)).await;
         });

@@ -106,6 +106,10 @@ impl LeaderService {
                 // sufficient.
                 Outcome::Queued(positions) if !positions.is_empty() => positions[0].clone(),
                 outcome => {
+                    debug_assert!(
+                        !matches!(outcome, Outcome::Queued(_)),
+                        "a queued request has a lease"
+                    );
                     settle_if_registered(registered);
                     return self.respond(outcome).await;
                 }
@@ -216,6 +220,8 @@ impl LeaderService {
             };
             results.push(result);
         }
+
+        debug_assert!(proposed.next().is_none(), "each proposed command has a slot");
 
         // If nothing was applied, the gateway can retry the whole batch at the next leader.
         if results.iter().all(|result| matches!(result, Err(ServiceError::NotLeader(_)))) {

@@ -108,7 +108,7 @@ impl LeaderService {
 }
 
 /// Returns a copy of a force release that has another target.
-pub(crate) fn with_target(force_release: &Command, new_target: ForceTarget) -> Command {
+fn with_target(force_release: &Command, new_target: ForceTarget) -> Command {
     let mut command = force_release.clone();
     if let Operation::ForceRelease { target, .. } = &mut command.operation {
         *target = new_target;

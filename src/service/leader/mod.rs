@@ -46,7 +46,6 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::{Mutex, Semaphore, watch};
 
-pub(crate) use self::force_release::with_target;
 pub(crate) use self::identity::identities::IDENTITIES_MAX;
 pub(crate) use self::identity::issuers::ISSUER_RECORDS_MAX;
 pub(crate) use self::identity::tokens::CREDENTIALS_MAX;

@@ -5,14 +5,14 @@
 //! has only the name of a lock, it would later end the grant of the next holder. One rule prevents
 //! this:
 //!
-//! **A write acts only on the grant or version that its client has named, or that the node has read
-//! while the client was still connected.**
+//! **A write that does not name its grant or version enters the log only while its client is
+//! connected.**
 //!
 //! ```text
-//!  the request waits        what stops it
-//!  at the gateway           the gateway does not send it      gateway/cancellation
-//!  on the way to the leader the gateway has added a condition gateway/conditions
-//!                           the leader rejects it as late     `late_requests` in the peer transport
+//!  the request waits         what stops it
+//!  at the gateway            the gateway does not send it     gateway/forwarding/cancellation
+//!  on the way to the leader  the leader rejects it as late    `late_requests` in the peer transport
+//!  at the leader             the gateway drops the attempt    gateway/forwarding/cancellation
 //! ```
 //!
 //! A request that the network delays on its way to the gateway looks like a new one. Only the
@@ -30,8 +30,8 @@ pub enum DisconnectPolicy {
     /// The gateway does not send the request. A copy that it has already sent harms no other
     /// holder, because the request only creates something, or has a condition.
     Stop,
-    /// The request acts on whatever has its name or value when it arrives. The gateway does not send it, and
-    /// the leader rejects a copy that was delayed between the nodes.
+    /// The request acts on whatever has its name or value when it arrives. The gateway does not send it,
+    /// and drops an attempt that is running. The leader rejects a copy that was delayed between the nodes.
     #[default]
     StopInFlight,
 }
@@ -60,16 +60,4 @@ impl DisconnectPolicy {
             Precondition::Seen { .. } | Precondition::Free | Precondition::Other => Self::Stop,
         }
     }
-}
-
-/// Whether an operation changes its key whoever holds it, as the Redis command `DEL` does.
-pub(crate) fn is_blind_write(op: &TxnOp) -> bool {
-    let accepts_any_holder = match op.precondition {
-        Precondition::Anything | Precondition::Held | Precondition::IsNot(_) => true,
-        Precondition::Free
-        | Precondition::Is(_)
-        | Precondition::Seen { .. }
-        | Precondition::Other => false,
-    };
-    accepts_any_holder && op.mutation != Mutation::Nothing
 }

@@ -31,8 +31,36 @@ pub trait Observer: Send + Sync + 'static {
     fn replied(&self, _error: &'static str, _took: Duration) {}
     /// A client disconnected and may hold a lock without knowing it.
     fn grant_unread(&self) {}
+    /// A write was stopped or rejected, because it could have taken effect after its client had gone.
+    fn late_write(&self, _reason: LateWriteReason) {}
     /// A client reported that it has stored a complete backup.
     fn backup_confirmed(&self) {}
+}
+
+/// The reason why a write was stopped or rejected as late.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LateWriteReason {
+    /// Its client disconnected before the gateway sent it.
+    Disconnected,
+    /// The gateway did not send it, because it had been paused, and its client may have given up.
+    Paused,
+    /// Its client disconnected during an attempt, which the leader may still have applied.
+    Interrupted,
+    /// The leader rejected an attempt that was delayed between the nodes.
+    Delayed,
+}
+
+impl LateWriteReason {
+    pub const ALL: [Self; 4] = [Self::Disconnected, Self::Paused, Self::Interrupted, Self::Delayed];
+
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Disconnected => "disconnected",
+            Self::Paused => "paused",
+            Self::Interrupted => "interrupted",
+            Self::Delayed => "delayed",
+        }
+    }
 }
 
 /// An observer that discards the service's reports for metrics and the audit log, for use where

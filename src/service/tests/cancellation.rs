@@ -7,7 +7,7 @@ use oarlock_core::ids::Payload;
 
 use super::*;
 use crate::request::Cancellation;
-use crate::telemetry::observer::Observer;
+use crate::telemetry::observer::{LateWriteReason, Observer};
 
 #[derive(Default)]
 struct UnreadGrants(AtomicUsize);
@@ -15,6 +15,15 @@ struct UnreadGrants(AtomicUsize);
 impl Observer for UnreadGrants {
     fn grant_unread(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[derive(Default)]
+struct LateWrites(Mutex<Vec<LateWriteReason>>);
+
+impl Observer for LateWrites {
+    fn late_write(&self, reason: LateWriteReason) {
+        self.0.lock().expect("no test has panicked").push(reason);
     }
 }
 
@@ -87,6 +96,70 @@ async fn cancelled_release_is_sent_unless_it_could_hit_later_holder() {
     assert!(is_held(&node));
 }
 
+/// Another client has lost a conflict, so the leader keeps the latch of the key for its retry.
+#[tokio::test(start_paused = true)]
+async fn disconnect_drops_write_by_name_that_waits_at_leader() {
+    for is_forwarded in [false, true] {
+        let pair = follower_of(&[]);
+        submit(&pair.leader, step(Precondition::Free, put("a"))).await.expect("the key is free");
+        let RpcRequest::Propose(command) = step(Precondition::Free, put("b")) else {
+            unreachable!()
+        };
+        let conflict = RpcRequest::LatchedTxn { latch_id: None, command };
+        pair.leader
+            .call(conflict, REQUEST_DEADLINE)
+            .await
+            .expect("the leader reports the conflict");
+
+        let cancellation = Cancellation::default();
+        let context = RequestContext::default().until(&cancellation);
+        let gateway = if is_forwarded { &pair.local } else { &pair.leader };
+        let delete = gateway.call_as(&context, step(Precondition::Anything, Mutation::Release));
+        let (result, ()) = tokio::join!(delete, async {
+            sleep(Duration::from_millis(100)).await;
+            cancellation.cancel();
+        });
+        assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
+
+        sleep(Duration::from_secs(2)).await;
+        assert!(is_held(&pair.leader_node));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_by_name_is_forwarded_once_and_before_an_immediate_disconnect() {
+    let pair = follower_of(&[]);
+    submit(&pair.leader, step(Precondition::Free, put("a"))).await.expect("the key is free");
+
+    let cancellation = Cancellation::default();
+    let context = RequestContext::default().until(&cancellation);
+    let delete = pair.local.call_as(&context, step(Precondition::Anything, Mutation::Release));
+    let _any_result = tokio::join!(biased; delete, async { cancellation.cancel() });
+    assert!(!is_held(&pair.leader_node));
+    assert_eq!(pair.follower.sent().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_writes_are_counted_by_reason() {
+    let pair = follower_of(&[ForwardFailure::Hangs]);
+    let late_writes = Arc::new(LateWrites::default());
+    let (follower, observer) = (Arc::clone(&pair.follower), Arc::clone(&late_writes));
+    let local = Service::new(follower, observer, counting_ids(), Options::default());
+    let cancellation = Cancellation::default();
+    let context = RequestContext::default().until(&cancellation);
+    let delete = || local.call_as(&context, step(Precondition::Anything, Mutation::Release));
+
+    let _interrupted = tokio::join!(biased; delete(), async { cancellation.cancel() });
+    let _not_sent = delete().await;
+    assert!(local.watch_pauses().now_or_never().is_none(), "the startup counts as a pause");
+    let _not_sent = delete().await;
+
+    let reasons = late_writes.0.lock().expect("no test has panicked");
+    let expected =
+        [LateWriteReason::Interrupted, LateWriteReason::Disconnected, LateWriteReason::Paused];
+    assert_eq!(*reasons, expected);
+}
+
 /// The node resumes in the middle of a request, and runs it before the connection's reader.
 #[tokio::test(start_paused = true)]
 async fn write_after_process_pause_waits_for_unread_disconnect() {
@@ -125,7 +198,7 @@ async fn undelivered_grant_is_released_or_counted() {
         let (result, ()) = tokio::join!(local.call_as(&context, request), async {
             cancellation.cancel();
         });
-        assert_eq!(result.is_err_and(|error| error.is_not_applied()), is_released);
+        assert!(!result.is_err_and(|error| error.is_not_applied()), "the lock was granted");
         assert_eq!(is_held(&pair.leader_node), !is_released);
         assert_eq!(unread.0.load(Ordering::Relaxed), usize::from(!is_released));
     }

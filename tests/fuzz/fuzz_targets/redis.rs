@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use oarlock_protocols::net::protocol::{CloseReason, Peer, Protocol as _};
 use oarlock_protocols::redis::Redis;
+use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use oarlock_service::single_node;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
@@ -49,6 +50,7 @@ async fn run_connection(redis: Redis, input: &[u8]) -> Vec<u8> {
         certificate: None,
         slot: oarlock_protocols::net::connections::ConnectionSlot::default(),
         write_timeout: oarlock_protocols::net::slow_reader::WriteTimeoutMode::default(),
+        connected_after: Checkpoint::default(),
     };
     let never = std::future::pending::<CloseReason>();
     let serve = redis.connection(Box::new(server), peer, Box::pin(never));

@@ -185,7 +185,7 @@ impl RequestContexts {
     }
 
     fn for_request(&self, is_only_request: bool) -> &App {
-        if self.individual.service.pauses.is_catching_up_after_long_pause() {
+        if self.individual.client.may_have_timed_out() {
             // The node was paused, and the request may have timed out meanwhile. A client task that
             // times out leaves the connection open, so the node cannot tell which tasks are still
             // waiting. After a short pause, most of them are.

@@ -3,10 +3,12 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::forwarding::pause_detector::ProcessPauseDetector;
 
 use super::fast_path::{FastPath, NextMode, send};
 use super::{http2_path, hyper_path, multiplexed};
@@ -131,6 +133,10 @@ impl Protocol for Api {
 
     fn is_valid(&self, caller: &Caller) -> bool {
         self.app.service.is_valid(caller)
+    }
+
+    fn pauses(&self) -> &Arc<ProcessPauseDetector> {
+        &self.app.service.pauses
     }
 
     fn is_plaintext(&self, first: u8) -> bool {

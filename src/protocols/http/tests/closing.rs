@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use oarlock_service::identity::auth::credential::Quotas;
 use serde_json::Value;
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
@@ -119,6 +120,7 @@ async fn connection_of_stopping_node(node: &Node, request: &str) -> DuplexStream
         certificate: None,
         slot: crate::net::connections::ConnectionSlot::default(),
         write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
+        connected_after: Checkpoint::default(),
     };
     let (stop, stopped) = oneshot::channel::<()>();
     let end = async {

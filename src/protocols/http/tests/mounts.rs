@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
@@ -57,6 +58,7 @@ impl Node {
             certificate: None,
             slot: crate::net::connections::ConnectionSlot::default(),
             write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
+            connected_after: Checkpoint::default(),
         };
         let never = pending::<CloseReason>();
         tokio::spawn(self.api.connection(stream, peer, Box::pin(never)));

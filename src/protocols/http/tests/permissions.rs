@@ -1,6 +1,7 @@
 //! Authentication, permissions and quotas on every route, and the effect of a revoked or expired
 //! token on requests in progress.
 
+use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,6 +125,7 @@ impl Node {
         let address = |text: &str| text.parse::<SocketAddr>().expect("the address parses");
         request.extensions_mut().insert(Peer {
             write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
+            connected_after: Checkpoint::default(),
             address: address(from),
             local_address: Some(address("127.0.0.1:7400")),
             certificate: None,

@@ -38,8 +38,9 @@ impl Session {
             if !are_lists_empty {
                 // A close ends a wait, so it is no half-close, and nobody would read the reply.
                 let has_waited = stream_permit.is_some();
-                if let Some(push) = put_back.filter(|_| has_waited && self.client.is_eof()) {
-                    self.put_back(&push).await;
+                if let Some(push) = put_back.filter(|_| has_waited && self.client.is_eof())
+                    && self.put_back(&push).await
+                {
                     return Reply::NilArray;
                 }
                 return reply;
@@ -81,15 +82,18 @@ impl Session {
         }
     }
 
-    /// Returns an item to its list, for the next waiter.
+    /// Returns an item to its list, for the next waiter. If that fails, the result is false, and the
+    /// reply must not claim that nothing was popped.
     ///
     /// The pop takes a commit, in which a client can time out. The item may be the only signal
     /// that wakes the waiters of a lock.
-    async fn put_back(&self, push: &Plan) {
+    async fn put_back(&self, push: &Plan) -> bool {
         let pushed = self.compute_as(&self.request.detached(), push).await;
         if let Reply::Error(error) | Reply::Rejected(error) = pushed.reply {
             tracing::info!(?error, "cannot return the item that a disconnected client has popped");
+            return false;
         }
+        true
     }
 
     /// Waits until a list was created at `from_revision` or later, and the command is the first in

@@ -4,8 +4,8 @@
 //! and lets the write be batched with neighboring commands. If the condition fails, nothing has
 //! changed, and the script runs normally to produce its reply.
 //!
-//! The write also shows the service that the client has named its lock by value, so such a release
-//! continues after a disconnect. A script that runs in Lua does not.
+//! The write also shows the service that the client has named its lock by value, so the service can
+//! complete such a release after a disconnect. It cannot do that for a script that runs in Lua.
 
 use bytes::Bytes;
 use oarlock_core::command::{Mutation, Precondition};

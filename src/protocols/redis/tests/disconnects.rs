@@ -1,6 +1,7 @@
 //! Tests of clients that disconnect while their commands wait for a leader.
 
 use oarlock_service::replicator::Leadership;
+use tokio::time::advance;
 
 use super::large_values::command;
 use super::*;
@@ -28,6 +29,13 @@ impl Node {
         drop(client);
         sleep(ELECTION.saturating_sub(client_timeout)).await;
         self.elect().await;
+    }
+
+    /// Starts the pause detector, and waits until the startup casts no doubt.
+    async fn watch_pauses(&self) {
+        let service = Arc::clone(&self.service);
+        tokio::spawn(async move { service.watch_pauses().await });
+        sleep(Duration::from_secs(3)).await;
     }
 
     /// Sends a release of `k` behind a slow commit, and disconnects. Later commits are immediate,
@@ -150,6 +158,43 @@ async fn abandoned_release_spares_key_that_was_written_since() {
     sleep(Duration::from_secs(2)).await;
     retry.assert_replies("exists k\r\n", ":1\r\n").await;
     retry.assert_replies("get k\r\n", "$1\r\na\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_stops_only_the_half_closed_write_that_arrived_during_it() {
+    for pause_ms in [300, 5_000] {
+        let node = node();
+        node.watch_pauses().await;
+        let (mut during, mut after) = (node.connect(), node.connect());
+        during.assert_replies("set a 1\r\n", "+OK\r\n").await;
+        after.assert_replies("set b 1\r\n", "+OK\r\n").await;
+
+        // No other task runs before the clock has advanced.
+        during.send(b"del a\r\n").await;
+        during.0.shutdown().await.expect("the sending side is closed");
+        advance(Duration::from_millis(pause_ms)).await;
+        sleep(Duration::from_millis(20)).await;
+        after.send(b"del b\r\n").await;
+        after.0.shutdown().await.expect("the sending side is closed");
+
+        assert!(during.read_until_closed().await.starts_with("-LOADING"));
+        assert_eq!(after.read_until_closed().await, ":1\r\n");
+        node.connect().assert_replies("mget a b\r\n", "*2\r\n$1\r\n1\r\n$-1\r\n").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_by_value_that_is_completed_after_a_pause_is_reported_as_applied() {
+    let node = node();
+    node.watch_pauses().await;
+    let mut client = node.connect();
+    client.assert_replies("set k a nx\r\n", "+OK\r\n").await;
+
+    client.send(b"delex k ifeq a\r\n").await;
+    client.0.shutdown().await.expect("the sending side is closed");
+    advance(Duration::from_millis(300)).await;
+    assert_eq!(client.read_until_closed().await, ":1\r\n");
+    node.connect().assert_replies("exists k\r\n", ":0\r\n").await;
 }
 
 /// Other threads keep sending on a shared connection until it is closed.

@@ -1,6 +1,10 @@
 //! Tests of state writes whose client has disconnected.
 
+use std::time::Duration;
+
 use oarlock_service::request::Cancellation;
+use oarlock_service::single_node::SingleNode;
+use tokio::time::sleep;
 
 use super::*;
 
@@ -69,6 +73,31 @@ async fn concurrent_late_writes_leave_highest_serial() {
             serials.map(|serial| node.send_and_disconnect("POST", LOCKED, state(serial, "late")));
         tokio::join!(first, second);
         assert_eq!(node.stored().await, state(3, "late"));
+    }
+}
+
+/// The disconnect interrupts the commit of a large state. The second attempt then finds that state.
+#[tokio::test(start_paused = true)]
+async fn interrupted_write_that_is_stored_is_not_reported_as_rejected() {
+    let late = state(1, &incompressible());
+    for disconnect_ms in (50..1_000).step_by(100) {
+        let replicator = SingleNode::new();
+        let node = Node(Terraform::new(single_node::serve(&replicator)));
+        assert_eq!(node.send("LOCK", NAME, info("one")).await.0, 200);
+        replicator.delay_commits(Duration::from_millis(100));
+
+        let cancellation = Cancellation::default();
+        let request = HttpRequest::post(LOCKED).body(late.clone().into()).expect("it is valid");
+        let write = node.0.handle(Ok(RequestContext::default().until(&cancellation)), request);
+        let (response, ()) = tokio::join!(write, async {
+            sleep(Duration::from_millis(disconnect_ms)).await;
+            cancellation.cancel();
+        });
+        assert!(node.stored().await == late, "{disconnect_ms} ms");
+        assert!(
+            matches!(response.status().as_u16(), 200 | 504),
+            "{disconnect_ms} ms: {response:?}"
+        );
     }
 }
 

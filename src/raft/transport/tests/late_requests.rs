@@ -11,12 +11,13 @@ use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::RpcRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::fake::{CLUSTER, MemoryNetwork, Node, identity};
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
+use crate::transport::stream::Tcp;
 
 /// The response of the leader's service, which shows that a request has reached it.
 const SERVED: ForwardError = ForwardError::Remote(ServiceError::NotUpgraded);
@@ -81,4 +82,33 @@ async fn leader_rejects_only_delayed_write_by_name() {
     // The gateway was paused after it had last seen its client.
     let after_pause = peers.forward_since(2, None, by_name.clone(), Some(before_stall)).await;
     assert_eq!(after_pause, late_by_name);
+}
+
+/// The gateway cancels a release whose client has exited right after sending it.
+#[tokio::test]
+async fn write_by_name_starts_although_its_cancellation_follows_at_once() {
+    let node = Node::start(2).await;
+    let (started, mut starts) = mpsc::unbounded_channel();
+    let handler = move |_, request: RpcRequest| {
+        let started = started.clone();
+        let call = async move {
+            started.send(request).expect("the test is running");
+            Err(ServiceError::NotUpgraded)
+        };
+        call.boxed()
+    };
+    assert!(node.handlers.call.set(Box::new(handler)).is_ok());
+    let local = LocalNode::new(1, vec![(2, node.address.clone())], Some(identity(1, CLUSTER)));
+    let peers: Arc<Peers> = Peers::new(local, Arc::new(Tcp));
+    let by_id = RpcRequest::Propose(Operation::Release { lease_id: LeaseId(1) }.into());
+    while peers.forward(2, None, by_id.clone()).await != Err(SERVED) {}
+    assert_eq!(starts.recv().await, Some(by_id.clone()));
+
+    // A time in the future keeps a busy host from making the request late.
+    let name = LockName::new("deploy").expect("the name is valid");
+    let by_name = RpcRequest::Propose(Operation::DeleteValue { name }.into());
+    let connected_at = Some(Instant::now() + Duration::from_hours(1));
+    assert!(peers.forward_since(2, None, by_name.clone(), connected_at).now_or_never().is_none());
+    assert_eq!(peers.forward(2, None, by_id).await, Err(SERVED));
+    assert_eq!(starts.recv().await, Some(by_name));
 }

@@ -4,25 +4,29 @@
 //! acquire a lock that nobody releases. Two rules prevent this:
 //!
 //! 1. After a cancellation, the gateway sends no write, unless its [`DisconnectPolicy`] is
-//!    `Continue`.
+//!    `Continue`. It also drops the running attempt of a command by name.
 //! 2. When a cancelled request is granted anyway, the gateway releases the leases that no client
 //!    could find again. Other grants are counted as undelivered.
 
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{Outcome, TxnOpResult};
+use tokio::time::Instant;
 
+use crate::gateway::forwarding::pause_detector::{ProcessPauseDetector, wait_for_socket_poll};
 use crate::request::{Cancellation, RequestContext};
 use crate::rpc::command_info::{CommandInfo, acquires_lock};
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use crate::rpc::request_info::RequestInfo;
-use crate::telemetry::observer::Observer;
+use crate::telemetry::observer::{LateWriteReason, Observer};
 
 /// Handles a client's disconnect during one write.
+#[derive(Clone, Copy)]
 pub(crate) struct Cancellable<'a> {
     cancellation: &'a Cancellation,
+    pauses: &'a ProcessPauseDetector,
     observer: &'a dyn Observer,
 }
 
@@ -31,16 +35,61 @@ impl<'a> Cancellable<'a> {
     pub(crate) fn new(
         context: &'a RequestContext,
         request: &RpcRequest,
+        pauses: &'a ProcessPauseDetector,
         observer: &'a dyn Observer,
     ) -> Option<Self> {
         let cancellation = context.cancellation()?;
         let stops = request.disconnect_policy() != DisconnectPolicy::Continue;
-        stops.then_some(Self { cancellation, observer })
+        stops.then_some(Self { cancellation, pauses, observer })
     }
 
     /// Rule 1: whether the request must not be sent.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.cancellation.is_cancelled()
+    }
+
+    /// Rule 1: completes when the running attempt of the request must be dropped.
+    ///
+    /// A command by name can wait at the leader, for example behind a busy key, while its retry and
+    /// the next acquire overtake it. Dropping the attempt ends every such wait. An attempt that has
+    /// nothing to wait for is unaffected, because its first poll takes it to the log.
+    ///
+    /// Changes of members, credentials and schedules continue. They take effect in the order of their
+    /// arrival, and would otherwise end between two of their steps.
+    pub(crate) fn interruption(
+        self,
+        request: &RpcRequest,
+    ) -> Option<impl Future<Output = ()> + use<'a>> {
+        let is_command_by_name = request.disconnect_policy() == DisconnectPolicy::StopInFlight
+            && !RequestInfo::of(request).commands.is_empty();
+        is_command_by_name.then(|| self.cancellation.cancelled())
+    }
+
+    /// Returns a time up to which the protocol has seen any disconnect of the client. After a pause,
+    /// that requires a short wait, because an EOF may be unread in the socket.
+    pub(crate) async fn wait_for_disconnect(self) -> Instant {
+        // The time is read first, so that it precedes a pause that starts during the check.
+        let started_at = Instant::now();
+        if self.is_input_in_doubt() {
+            Box::pin(wait_for_socket_poll()).await;
+        }
+        started_at
+    }
+
+    fn is_input_in_doubt(&self) -> bool {
+        self.pauses.has_paused_since(self.cancellation.before_input())
+    }
+
+    /// Counts a write that the cancellation has stopped.
+    pub(crate) fn count_stopped(&self, is_in_flight: bool) {
+        let reason = if is_in_flight {
+            LateWriteReason::Interrupted
+        } else if self.is_input_in_doubt() {
+            LateWriteReason::Paused
+        } else {
+            LateWriteReason::Disconnected
+        };
+        self.observer.late_write(reason);
     }
 
     /// Returns the leases that must be released after this response, because their client has

@@ -17,13 +17,12 @@
 //! - Any other request fails with `ServiceError::Unknown`.
 //!
 //! Every request ends by its deadline. If the leader may have received a write by then, the error
-//! is `ServiceError::Unknown`. The `cancellation` and `conditions` modules cover clients that
+//! is `ServiceError::Unknown`. The `cancellation` module covers clients that
 //! disconnect, and [`batching`] combines the commands of one connection.
 
 pub mod batching;
 pub(crate) mod cancellation;
 mod closed_clients;
-mod conditions;
 pub mod pause_detector;
 
 use std::time::Duration;
@@ -38,7 +37,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::Service;
 use crate::gateway::forwarding::cancellation::Cancellable;
-use crate::gateway::forwarding::conditions::Condition;
 use crate::identity::accounts::Resource;
 use crate::replicator::{ForwardError, Leadership};
 use crate::request::RequestContext;
@@ -60,11 +58,8 @@ use crate::telemetry::traces::{self, SpanAttribute, TraceStep};
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// Number of conflicts after which a write is forwarded without an added condition. A key that many
-/// clients overwrite would otherwise starve some of them.
-const CONFLICTS_MAX: usize = 2;
-
 const DEADLINE_EXCEEDED: &str = "no response within the deadline";
+const CLIENT_CLOSED: &str = "the client closed its side of the connection before the response";
 const EARLIER_ATTEMPT_IN_FLIGHT: &str =
     "an earlier attempt is still in flight and may acquire the lock";
 
@@ -130,9 +125,36 @@ impl PendingRequest<'_> {
         self.resumed.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
     }
 
+    /// Returns the error of a request that a disconnect has stopped, and counts it.
+    fn stop(&self) -> ServiceError {
+        if let Some(cancellable) = &self.cancellable {
+            cancellable.count_stopped(self.is_in_flight);
+        }
+        self.error_without_response(CLIENT_CLOSED)
+    }
+
+    /// Checks that the next attempt may be sent. The client may have disconnected meanwhile.
+    async fn check_client(&mut self) -> Result<(), ServiceError> {
+        if let Some(cancellable) = self.cancellable {
+            self.connected_at = Some(cancellable.wait_for_disconnect().await);
+        }
+        if self.is_cancelled() { Err(self.stop()) } else { Ok(()) }
+    }
+
     /// Marks the request as finished. Returns the leases that no client can find and that must be
     /// released.
     fn end(&mut self, result: &Result<RpcResponse, ServiceError>) -> Vec<LeaseId> {
+        debug_assert!(!self.has_ended, "a request ends only once");
+        debug_assert!(
+            self.ambiguous.is_none()
+                || !self.changes_state()
+                || !result.as_ref().is_err_and(ServiceError::is_not_applied),
+            "an earlier attempt may be applied, so the result must not be {result:?}"
+        );
+        debug_assert!(
+            !matches!(result, Err(ServiceError::NotLeader(_))),
+            "the gateway retries at the next leader"
+        );
         self.has_ended = true;
         match &self.cancellable {
             Some(cancellable) => cancellable.on_response(self.original(), result),
@@ -147,6 +169,7 @@ impl PendingRequest<'_> {
         match RequestInfo::of(&self.request).retry_policy() {
             RetryPolicy::Idempotent => true,
             RetryPolicy::Resume(lease_id) => {
+                debug_assert!(self.resumed.is_none(), "an attach is retried as it is");
                 let attach = RpcRequest::Propose(Operation::Attach { lease_id }.into());
                 self.resumed = Some(std::mem::replace(&mut self.request, attach));
                 true
@@ -166,6 +189,10 @@ impl PendingRequest<'_> {
         term: u64,
         sent_to: Option<NodeId>,
     ) -> Option<Result<RpcResponse, ServiceError>> {
+        debug_assert!(
+            self.resumed.is_none() || self.ambiguous.is_some(),
+            "only a lost response leads to an attach"
+        );
         // Without an earlier attempt in doubt, the response is final.
         let Some(ambiguous) = self.ambiguous else { return Some(Ok(response)) };
         let may_still_arrive = ambiguous.may_still_reach(sent_to);
@@ -215,6 +242,7 @@ impl PendingRequest<'_> {
             }
             // Each command of a batch is judged separately.
             (RpcRequest::ProposeAll(commands), ResponseBody::Outcomes(results)) => {
+                debug_assert_eq!(commands.len(), results.len(), "each command has a result");
                 for (command, result) in commands.iter().zip(results) {
                     match result {
                         Ok(outcome)
@@ -243,8 +271,9 @@ impl PendingRequest<'_> {
         error
     }
 
-    /// Returns the error to report when the gateway stops waiting for a response.
-    fn timeout_error(&self, reason: &str) -> ServiceError {
+    /// Returns the error to report when the gateway stops waiting for a response. `NoLeader` is the
+    /// error that means "not applied".
+    fn error_without_response(&self, reason: &str) -> ServiceError {
         if self.changes_state() && self.may_have_reached_leader() {
             return ServiceError::unknown(reason);
         }
@@ -378,7 +407,7 @@ impl Service {
             && (matches!(request, RpcRequest::Read(_))
                 || request.disconnect_policy() != DisconnectPolicy::Continue);
         let mut pending = PendingRequest {
-            cancellable: Cancellable::new(context, &request, self.observer()),
+            cancellable: Cancellable::new(context, &request, &self.pauses, self.observer()),
             request,
             has_ended: false,
             credential_id: caller.id(),
@@ -390,11 +419,14 @@ impl Service {
             ambiguous: None,
             resumed: None,
         };
+        if pending.is_cancelled() {
+            return Err(pending.stop());
+        }
         // A client does not try other nodes while it waits, so a node that is cut off accepts no
         // wait.
         let cannot_wait = may_wait && self.is_cut_off();
         // Nothing has been sent, and `NoLeader` is the error that means "not applied".
-        if is_too_late || cannot_wait || pending.is_cancelled() {
+        if is_too_late || cannot_wait {
             return Err(ServiceError::NoLeader);
         }
 
@@ -411,14 +443,14 @@ impl Service {
                 reason = self.contact_lost() => Err(reason),
             }
         } else {
-            timeout(deadline, self.retry_at_leader(&mut pending))
+            timeout(deadline, self.retry_until_interrupted(&mut pending))
                 .await
                 .map_err(|_| DEADLINE_EXCEEDED)
         };
         let result = completed.unwrap_or_else(|reason| {
             context.mark_overdue();
             // If this node is not ready, as after the loss of its quorum, that is the cause.
-            Err(pending.timeout_error(self.readiness().err().unwrap_or(reason)))
+            Err(pending.error_without_response(self.readiness().err().unwrap_or(reason)))
         });
 
         // If the client has disconnected meanwhile, nobody else could release what it was granted.
@@ -457,15 +489,34 @@ impl Service {
                 }
             }
 
-            // Nothing is held any more, and `NoLeader` is the error that means "not applied".
-            Err(ServiceError::NoLeader)
+            // A client that has only half-closed its connection still reads this. The acquire has had
+            // effects, such as the end of the grant that it took over, so it is not "not applied".
+            Err(ServiceError::unknown(CLIENT_CLOSED))
         })
     }
 
+    /// Like [`Self::retry_at_leader`], but drops the running attempt if a disconnect requires that. A
+    /// request that may wait in a queue does not need this, because its protocol drops it.
+    async fn retry_until_interrupted(
+        &self,
+        pending: &mut PendingRequest<'_>,
+    ) -> Result<RpcResponse, ServiceError> {
+        let interruption = pending.cancellable.and_then(|it| it.interruption(&pending.request));
+        let interrupted = async {
+            match interruption {
+                Some(interruption) => interruption.await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            result = self.retry_at_leader(pending) => result,
+            () = interrupted => Err(pending.stop()),
+        }
+    }
+
     /// Sends the request to the current leader, local or remote, until it gets a final result (step
-    /// 3 of "The path of a request" in `lib.rs`). A write by name, such as a Redis `DEL`, gets a
-    /// condition when it is forwarded, so that a delayed copy cannot hit the next holder. A local
-    /// write crosses no link, and needs none.
+    /// 3 of "The path of a request" in `lib.rs`).
     async fn retry_at_leader(
         &self,
         pending: &mut PendingRequest<'_>,
@@ -502,10 +553,7 @@ impl Service {
                 // task can cancel the request first.
                 yield_now().await;
             }
-            // A disconnect has cancelled the request. `NoLeader` is the error for "not applied".
-            if !self.may_send(pending).await {
-                return Err(pending.final_error(ServiceError::NoLeader));
-            }
+            pending.check_client().await?;
 
             // The leader may have changed during the yield. The attempt must be recorded with its
             // own leader's term, because only a later term can prove that it was never applied.
@@ -514,6 +562,11 @@ impl Service {
                 continue;
             }
 
+            debug_assert!(
+                pending.ambiguous.is_none()
+                    || RequestInfo::of(&pending.request).retry_policy() == RetryPolicy::Idempotent,
+                "only an idempotent request may follow an attempt whose response was lost"
+            );
             let term = current.term;
             // If the response is lost, a peer may still have the attempt on an old connection, and
             // execute it after the retry. A local attempt (`None`) leaves no such copy.
@@ -524,8 +577,6 @@ impl Service {
             let result = if leader == self.node_id {
                 let credential_id = pending.credential_id.as_deref();
                 self.leader.serve_as(credential_id, &pending.request).await
-            } else if let Some(write) = conditions::write_by_name(&pending.request).cloned() {
-                Box::pin(self.forward_by_name(leader, &write, pending, &mut leadership)).await
             } else {
                 Box::pin(self.forward(leader, pending, &mut leadership)).await
             };
@@ -557,15 +608,6 @@ impl Service {
             let delay = Backoff::after_failure(&mut backoff, leader, term);
             let _ = timeout(delay, leadership.changed()).await;
         }
-    }
-
-    /// Whether the next attempt may be sent, which a disconnect of its client can prevent. This must
-    /// follow every read on which a write depends.
-    async fn may_send(&self, pending: &mut PendingRequest<'_>) -> bool {
-        if pending.cancellable.is_some() {
-            pending.connected_at = Some(self.pauses.wait_for_disconnects().await);
-        }
-        !pending.is_cancelled()
     }
 
     /// Waits until a leader is known. `None` if this node shuts down and rejects `request` first.
@@ -601,7 +643,7 @@ impl Service {
         pending: &PendingRequest<'_>,
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<RpcResponse, ServiceError> {
-        let attempt = self.send_to(leader, pending, pending.request.clone());
+        let attempt = self.send_to(leader, pending);
 
         // A request that cannot be retried has only this chance of a definite result.
         if RequestInfo::of(&pending.request).retry_policy() == RetryPolicy::Never {
@@ -636,70 +678,16 @@ impl Service {
         }
     }
 
-    /// Like [`Self::forward`], for a write that has only the name of its lock. It is restricted to
-    /// the grant that the lock has while the client is connected (see [`conditions`]).
-    /// After `CONFLICTS_MAX` conflicts, it is sent without that condition, so that it cannot starve
-    /// on a key that many clients overwrite.
-    async fn forward_by_name(
-        &self,
-        leader: NodeId,
-        write: &Command,
-        pending: &mut PendingRequest<'_>,
-        leadership: &mut watch::Receiver<Leadership>,
-    ) -> Result<RpcResponse, ServiceError> {
-        let mut conflicts = 0;
-        loop {
-            // A timeout during the read means that nothing was applied.
-            pending.is_in_flight = false;
-            let condition = if conflicts < CONFLICTS_MAX {
-                let read = self.read_condition(leader, pending.credential_id.clone(), write);
-                tokio::select! {
-                    biased;
-                    condition = read => condition,
-                    _ = leadership.wait_for(|current| current.leader_id != Some(leader)) => None,
-                }
-            } else {
-                Some(Condition::Unavailable)
-            };
-
-            // The read may show the next holder, if the client has disconnected meanwhile. Yield so
-            // that the protocol's task can cancel the request first.
-            yield_now().await;
-            let may_send = self.may_send(pending).await;
-            // The read failed, the leader changed or the client disconnected, so nothing is sent.
-            // The caller retries after `NoLeader`, unless the client is gone.
-            let Some(condition) = condition.filter(|_| may_send) else {
-                return Err(ServiceError::NoLeader);
-            };
-
-            pending.is_in_flight = true;
-            let request = match condition {
-                Condition::Added(request) => request,
-                Condition::NoEffect(response) => return Ok(response),
-                Condition::Unavailable => return self.forward(leader, pending, leadership).await,
-            };
-            // Such a write is never retried after a lost response, so the attempt is not abandoned
-            // when a new leader appears.
-            let response = self.send_to(leader, pending, request).await?;
-            // `None` is a conflict: the lock has changed since the read, and nothing was applied.
-            match conditions::to_client_response(write, response)? {
-                Some(response) => return Ok(response),
-                None => conflicts += 1,
-            }
-        }
-    }
-
     /// Sends a request to a peer, and records it in the trace.
     async fn send_to(
         &self,
         leader: NodeId,
         pending: &PendingRequest<'_>,
-        request: RpcRequest,
     ) -> Result<RpcResponse, ServiceError> {
         let span = span_attributes::step(TraceStep::Forward, &self.leadership);
         span.record(SpanAttribute::Leader(leader));
         let credential_id = pending.credential_id.clone();
-        let since = pending.connected_at;
+        let (request, since) = (pending.request.clone(), pending.connected_at);
         let result = self.replicator.forward_since(leader, credential_id, request, since).await;
         span_attributes::of_forward_result(&result, |attribute| span.record(attribute));
         result.map_err(remote_error)

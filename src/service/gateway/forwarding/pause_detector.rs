@@ -1,11 +1,14 @@
 //! Detects process pauses, such as a stop signal, a suspended VM or CPU starvation.
 //!
-//! Requests that clients send during a pause wait in socket buffers for an unknown time. A request
-//! that is read soon after a pause may therefore be much older than it appears. The same
-//! applies when a node starts to serve, because it may have listened throughout its startup.
+//! Requests that clients send during a pause wait in socket buffers for an unknown time, so they may
+//! be much older than they appear. The same applies when a node starts to serve, because it may have
+//! listened throughout its startup.
+//!
+//! A connection takes a [`Checkpoint`] whenever its socket is empty. Its next input is in doubt only
+//! if the process has paused since that checkpoint.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use oarlock_core::ids::Token;
@@ -16,23 +19,15 @@ use tokio::time::{Instant, sleep};
 use crate::diagnostics::RecentEvents;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay of a write after a pause, so that a pending EOF is read before the write is sent.
-const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(20);
 
-/// A gap between two ticks that counts as a pause, and the time that a node then needs to read the
-/// requests that have accumulated.
-struct PauseKind {
-    gap_min: Duration,
-    catch_up: Duration,
-}
+/// After this gap between two ticks, a client with a short timeout may have given up. A shorter gap
+/// is ordinary scheduling latency on a busy host.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// After this gap, any client may have given up.
+const LONG_PAUSE_MIN: Duration = Duration::from_millis(600);
 
-/// A client with a short timeout may have given up. A shorter gap is ordinary scheduling latency on
-/// a busy host.
-const SHORT: PauseKind =
-    PauseKind { gap_min: Duration::from_millis(250), catch_up: Duration::from_millis(300) };
-/// Any client may have given up.
-const LONG: PauseKind =
-    PauseKind { gap_min: Duration::from_millis(600), catch_up: Duration::from_secs(2) };
+/// The time in which the runtime learns which sockets have input, even if thousands have.
+const SOCKET_POLL_TIME: Duration = Duration::from_millis(10);
 
 /// Detects that this process was paused, from gaps between the ticks of a timer.
 #[derive(Debug, Default)]
@@ -41,12 +36,27 @@ pub struct ProcessPauseDetector {
     started_at: OnceLock<Instant>,
     /// The time of the last tick, in milliseconds since `started_at`.
     last_tick_ms: AtomicU64,
-    /// The ends of the catch-up periods after the last short and the last long pause, in
-    /// milliseconds since `started_at`.
-    short_ends_at_ms: AtomicU64,
-    long_ends_at_ms: AtomicU64,
+    /// The numbers of the last pause and of the last long one. The startup is pause 1.
+    last_pause: AtomicU64,
+    last_long_pause: AtomicU64,
+    /// The number of the last pause after which the runtime has polled all sockets.
+    last_polled_pause: AtomicU64,
     recent_pauses: RecentEvents,
     observed_token: AtomicU64,
+}
+
+/// A moment in the life of this process. The default precedes its start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Checkpoint {
+    last_polled_pause: u64,
+    observed_token: u64,
+}
+
+impl Checkpoint {
+    /// Returns a fencing token that was granted before this moment.
+    pub(crate) fn token(self) -> Token {
+        Token(self.observed_token)
+    }
 }
 
 impl ProcessPauseDetector {
@@ -55,42 +65,64 @@ impl ProcessPauseDetector {
     pub(crate) async fn watch(&self, latest_token: impl Fn() -> Token) {
         loop {
             self.tick();
-            self.observe_token(latest_token());
-            sleep(POLL_INTERVAL).await;
+            let last_pause = self.last_pause.load(SeqCst);
+            if last_pause > self.last_polled_pause.load(SeqCst) {
+                wait_for_socket_poll().await;
+                self.last_polled_pause.store(last_pause, SeqCst);
+            } else {
+                self.observe_token(latest_token());
+                sleep(POLL_INTERVAL).await;
+            }
         }
     }
 
     fn tick(&self) {
         let now = Instant::now();
-        let started_at = *self.started_at.get_or_init(|| now);
-        let now_ms = ms(now - started_at);
-
-        for (kind, ends_at_ms) in [(SHORT, &self.short_ends_at_ms), (LONG, &self.long_ends_at_ms)] {
-            if self.is_tick_overdue(&kind, now_ms) {
-                ends_at_ms.store(now_ms + ms(kind.catch_up), Relaxed);
-            }
-        }
-        if self.is_tick_overdue(&SHORT, now_ms) {
+        let has_paused = self.is_tick_overdue(PAUSE_MIN);
+        if has_paused {
             self.recent_pauses.record(now);
         }
-        self.last_tick_ms.store(now_ms, Relaxed);
-    }
-
-    fn is_tick_overdue(&self, kind: &PauseKind, now_ms: u64) -> bool {
-        now_ms > self.last_tick_ms.load(Relaxed) + ms(kind.gap_min)
-    }
-
-    /// Records that a fencing token has been granted, unless the node is catching up. A client may
-    /// then have disconnected before that grant, although the node has not noticed it yet.
-    pub(crate) fn observe_token(&self, token: Token) {
-        if !self.is_catching_up() {
-            self.observed_token.fetch_max(token.0, Relaxed);
+        if has_paused || self.started_at.get().is_none() {
+            self.last_pause.fetch_add(1, SeqCst);
         }
+        if self.is_tick_overdue(LONG_PAUSE_MIN) {
+            self.last_long_pause.store(self.last_pause.load(SeqCst), SeqCst);
+        }
+
+        let started_at = *self.started_at.get_or_init(|| now);
+        self.last_tick_ms.store(ms(now - started_at), SeqCst);
     }
 
-    /// Returns a fencing token that was granted before any disconnect that the node notices now.
-    pub fn observed_token(&self) -> Token {
-        Token(self.observed_token.load(Relaxed))
+    fn is_tick_overdue(&self, gap_min: Duration) -> bool {
+        ms(self.uptime()) > self.last_tick_ms.load(SeqCst) + ms(gap_min)
+    }
+
+    /// Returns the current moment. Right after a pause, it still counts as a moment before that pause,
+    /// because the runtime takes a socket for empty until it has polled it. This reads no clock.
+    pub fn checkpoint(&self) -> Checkpoint {
+        let observed_token = self.observed_token.load(SeqCst);
+        Checkpoint { last_polled_pause: self.last_polled_pause.load(SeqCst), observed_token }
+    }
+
+    /// Whether input that has arrived after `checkpoint` may have waited during a pause or the startup.
+    pub fn has_paused_since(&self, checkpoint: Checkpoint) -> bool {
+        // Right after a pause, input can be read before the overdue tick has run.
+        self.is_tick_overdue(PAUSE_MIN)
+            || self.last_pause.load(SeqCst) > checkpoint.last_polled_pause
+    }
+
+    /// Like [`Self::has_paused_since`], for a long pause.
+    pub fn has_paused_long_since(&self, checkpoint: Checkpoint) -> bool {
+        self.is_tick_overdue(LONG_PAUSE_MIN)
+            || self.last_long_pause.load(SeqCst) > checkpoint.last_polled_pause
+    }
+
+    /// Records that a fencing token has been granted. Right after a pause, it is ignored: a client may
+    /// have disconnected before that grant, although its socket still looks empty.
+    pub(crate) fn observe_token(&self, token: Token) {
+        if !self.has_paused_since(self.checkpoint()) {
+            self.observed_token.fetch_max(token.0, SeqCst);
+        }
     }
 
     /// Returns the time since the first tick, which is when the node has started to serve.
@@ -102,82 +134,50 @@ impl ProcessPauseDetector {
     pub(crate) fn recent_pauses(&self) -> u64 {
         self.recent_pauses.count(Instant::now())
     }
-
-    /// Whether a request that is read now may have waited during a pause or the startup.
-    pub fn is_catching_up(&self) -> bool {
-        let ends_at_ms =
-            self.short_ends_at_ms.load(Relaxed).max(self.long_ends_at_ms.load(Relaxed));
-        // The startup counts as a short pause that has ended with the first tick.
-        let ends_at_ms = ends_at_ms.max(ms(SHORT.catch_up));
-        self.is_after_pause(&SHORT, ends_at_ms)
-    }
-
-    /// Whether a request that is read now may have waited during a long pause.
-    pub fn is_catching_up_after_long_pause(&self) -> bool {
-        self.is_after_pause(&LONG, self.long_ends_at_ms.load(Relaxed))
-    }
-
-    /// Returns a time up to which the protocol of the calling request has seen any disconnect. After
-    /// a pause, that requires a short wait, because an EOF may be unread in the socket.
-    pub(crate) async fn wait_for_disconnects(&self) -> Instant {
-        // The time is read first, so that it precedes a pause that starts during the check.
-        let started_at = Instant::now();
-        if self.is_catching_up() {
-            Box::pin(let_reader_see_eof()).await;
-        }
-        started_at
-    }
-
-    fn is_after_pause(&self, kind: &PauseKind, ends_at_ms: u64) -> bool {
-        // No pause can be detected before `watch` runs.
-        let Some(started_at) = self.started_at.get() else { return false };
-        let now_ms = ms(Instant::now() - *started_at);
-
-        // Right after a pause, a request can be read before the overdue tick has run.
-        now_ms < ends_at_ms || self.is_tick_overdue(kind, now_ms)
-    }
 }
 
-/// Waits until the runtime has polled the socket, and the connection's reader has run since.
+/// Waits until the runtime has polled all sockets, and the other futures of this task have run since.
 ///
-/// One sleep is not enough on a starved host. tokio reads a new connection before it first polls
-/// the socket, so only a later poll reveals the EOF. A worker that is preempted between its poll
-/// and its timers fires the first timer without that poll, but it must poll before the second one.
-async fn let_reader_see_eof() {
-    sleep(DELAY_AFTER_PAUSE / 2).await;
-    sleep(DELAY_AFTER_PAUSE / 2).await;
-    // The reader is in the same task as the request, and is polled only while the request waits.
+/// One sleep is not enough on a starved host. A worker that is preempted between its poll and its
+/// timers fires the first timer without another poll, but it must poll before the second one.
+pub async fn wait_for_socket_poll() {
+    sleep(SOCKET_POLL_TIME / 2).await;
+    sleep(SOCKET_POLL_TIME / 2).await;
+    // A connection's reader is in the same task as its request, and runs only while that waits.
     yield_now().await;
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use futures_util::FutureExt as _;
-    use tokio::time::advance;
+    use tokio::time::{advance, timeout};
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pause_is_detected_immediately_and_until_caught_up() {
-        for (kind, is_long) in [(SHORT, false), (LONG, true)] {
+    async fn pause_casts_doubt_only_on_checkpoints_before_the_next_socket_poll() {
+        for (gap_min, is_long) in [(PAUSE_MIN, false), (LONG_PAUSE_MIN, true)] {
             let pauses = ProcessPauseDetector::default();
-            assert!(!pauses.is_catching_up(), "the detector has not started");
-            pauses.tick();
-            assert!(pauses.is_catching_up(), "requests may have waited during the startup");
-            advance(SHORT.gap_min).await;
-            pauses.tick();
-            advance(SHORT.gap_min).await;
-            assert!(!pauses.is_catching_up(), "a busy machine is no pause");
+            let mut watch = pin!(pauses.watch(|| Token(0)));
+            let _ = timeout(POLL_INTERVAL, watch.as_mut()).await;
+            assert!(pauses.has_paused_since(Checkpoint::default()), "the startup is a pause");
 
-            pauses.tick();
-            advance(kind.gap_min + Duration::from_millis(1)).await;
-            for _ in 0..kind.catch_up.as_millis() / POLL_INTERVAL.as_millis() {
-                assert!(pauses.is_catching_up());
-                assert_eq!(pauses.is_catching_up_after_long_pause(), is_long);
-                pauses.tick();
-                advance(POLL_INTERVAL).await;
-            }
-            assert!(!pauses.is_catching_up());
+            let before = pauses.checkpoint();
+            advance(PAUSE_MIN / 2).await;
+            let _ = watch.as_mut().now_or_never();
+            assert!(!pauses.has_paused_since(before), "a busy machine is no pause");
+
+            advance(gap_min + Duration::from_millis(1)).await;
+            assert!(pauses.has_paused_since(pauses.checkpoint()), "the tick has not run");
+            let _ = watch.as_mut().now_or_never();
+            assert!(pauses.has_paused_since(pauses.checkpoint()), "no socket has been polled");
+
+            let _ = timeout(2 * SOCKET_POLL_TIME, watch.as_mut()).await;
+            assert!(!pauses.has_paused_since(pauses.checkpoint()));
+            assert!(pauses.has_paused_since(before));
+            assert_eq!(pauses.has_paused_long_since(before), is_long);
         }
     }
 
@@ -188,22 +188,17 @@ mod tests {
         pauses.tick();
         advance(Duration::from_secs(1)).await;
         pauses.observe_token(Token(2));
-        assert_eq!(pauses.observed_token(), Token(1));
+        assert_eq!(pauses.checkpoint().token(), Token(1));
     }
 
+    /// However late the task runs again, the reader gets a turn after each of the two timers.
     #[tokio::test(start_paused = true)]
-    async fn write_after_process_pause_outlasts_a_starved_reader() {
-        let pauses = ProcessPauseDetector::default();
-        pauses.tick();
-        sleep(Duration::from_secs(1)).await;
-
-        // However late the task runs again, the reader gets a turn after each of the two timers.
-        let started_at = Instant::now();
-        let mut check = Box::pin(pauses.wait_for_disconnects());
+    async fn wait_for_socket_poll_outlasts_a_starved_reader() {
+        let mut wait = pin!(wait_for_socket_poll());
         for poll in 1..=3 {
-            assert!(check.as_mut().now_or_never().is_none(), "the write ran at poll {poll}");
+            assert!(wait.as_mut().now_or_never().is_none(), "the wait ended at poll {poll}");
             sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(check.await, started_at, "a disconnect during the wait may be unread");
+        wait.await;
     }
 }

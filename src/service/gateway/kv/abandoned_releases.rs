@@ -8,13 +8,14 @@
 //! The request itself therefore stops at a disconnect, like other writes. The gateway then releases
 //! the key only if it has not been written since the disconnect: its fencing token is older than the
 //! disconnect, and it still has its first version. Other locks are left to expire. They include a
-//! lock that was renewed earlier, and one that was granted at another node in the last 100 ms or
-//! just after a pause of this node.
+//! lock that was renewed earlier, and one that was granted at another node in the last 100 ms.
 
 use oarlock_core::command::{Mutation, Precondition, Txn, TxnOp};
 use oarlock_core::ids::Token;
+use oarlock_core::outcome::Outcome;
 use oarlock_core::query::KeyView;
 
+use super::OneOrMany;
 use crate::Service;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
@@ -30,8 +31,9 @@ pub(super) fn release_by_value(txn: &Txn) -> Option<TxnOp> {
 }
 
 impl Service {
-    /// Completes the releases of a client that has disconnected. A key is released only if it has
-    /// the expected value, and has not been written since its grant.
+    /// Completes the failed releases among the transactions of a client that has disconnected. A
+    /// client that has only half-closed its connection still reads `results`, so a second attempt that
+    /// may have had an effect replaces the result of the first.
     ///
     /// Grants with a fencing token of at most `token_max` are known to be older than the
     /// disconnect. A later grant is left alone, because the client may have acquired the key again
@@ -39,13 +41,18 @@ impl Service {
     pub(super) async fn finish_releases(
         &self,
         context: &RequestContext,
-        releases: Vec<TxnOp>,
+        releases: OneOrMany<Option<TxnOp>>,
+        results: &mut [Result<Outcome, ServiceError>],
         token_max: Token,
-    ) -> Result<(), ServiceError> {
+    ) {
         // The disconnect has cancelled the original context, which would stop these writes too.
         let context = context.detached();
-        for mut release in releases {
-            let keys = self.read_keys(&context, [release.name.clone()].into()).await?;
+        for (release, result) in releases.into_iter().zip(results) {
+            let Some(mut release) = release.filter(|_| result.is_err()) else { continue };
+            let Ok(keys) = self.read_keys(&context, [release.name.clone()].into()).await else {
+                return;
+            };
+
             if let Some(KeyView::Held { payload, token, version, .. }) =
                 keys.views.get(&release.name)
                 && release.precondition.is_met_by(Some(payload))
@@ -53,9 +60,12 @@ impl Service {
                 && *version == FIRST_VERSION
             {
                 release.precondition = Precondition::Seen { token: *token, version: *version };
-                self.propose_txn(&context, Txn::new(vec![release])).await?;
+                match self.propose_txn(&context, Txn::new(vec![release])).await {
+                    Ok(Outcome::Rejected(_)) => {}
+                    Err(error) if error.is_not_applied() => return,
+                    second_result => *result = second_result,
+                }
             }
         }
-        Ok(())
     }
 }

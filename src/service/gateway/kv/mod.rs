@@ -159,16 +159,14 @@ impl Service {
     ) -> OneOrMany<Result<Outcome, ServiceError>> {
         let releases: OneOrMany<_> =
             txns.iter().map(abandoned_releases::release_by_value).collect();
-        let results = self.propose_in_order(context, txns).await;
+        let mut results = self.propose_in_order(context, txns).await;
+        debug_assert_eq!(results.len(), releases.len(), "each transaction has a result");
         for outcome in results.iter().flatten() {
             self.observe_grant(outcome);
         }
 
         if let Some(token_max) = context.token_at_disconnect() {
-            let failed = releases.into_iter().zip(&results).filter(|(_, result)| result.is_err());
-            let failed = failed.filter_map(|(release, _)| release).collect();
-            // No client is left to see an error.
-            let _ = Box::pin(self.finish_releases(context, failed, token_max)).await;
+            Box::pin(self.finish_releases(context, releases, &mut results, token_max)).await;
         }
         results
     }
