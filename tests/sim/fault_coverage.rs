@@ -109,6 +109,15 @@ pub(crate) const REACHED: &[&str] = &[
     "permissions read back",
     "a freeze read back",
     "a locked state read back",
+    "a shared key overwritten",
+    "a request timed under ordinary conditions",
+    "a poller paused beyond its TTL",
+    "a handle used after its release",
+    "a release whose reply nobody read",
+    "a Redis reply compared with the model",
+    "the holders of a lock read",
+    "an event watched by the Rust client",
+    "a job that handed its lock over",
 ];
 
 #[derive(Default)]

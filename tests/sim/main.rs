@@ -42,6 +42,7 @@ compile_error!(
 
 mod bootstrap;
 mod clients;
+mod clock;
 mod cluster;
 mod copied_disks;
 mod disk;

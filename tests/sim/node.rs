@@ -32,6 +32,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::runtime::{Builder, Handle, RngSeed, Runtime};
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::ProcessClock;
 use crate::fault_coverage::FaultCoverage;
 use crate::host::{Machine, SimHost};
 use crate::net::{Net, REDIS_PORT};
@@ -143,6 +144,7 @@ pub(crate) struct Process {
     stop: CancellationToken,
     /// Set when the node has shut down.
     exit: Arc<Mutex<Option<Result<(), NodeError>>>>,
+    clock: Mutex<ProcessClock>,
 }
 
 /// The components of a process that has finished its startup.
@@ -164,6 +166,7 @@ impl Process {
     ) -> Self {
         common.net.start(start.place);
         let runtime = runtime(&mut random);
+        let clock = Mutex::new(ProcessClock::new(&runtime, random.fork()));
         let config = start.to_config(common);
         let first_start = FirstStart { join_token: None, new_cluster: start.new_cluster };
         let host = Arc::new(SimHost::new(start, common.clone(), hardware.clone(), random));
@@ -176,7 +179,8 @@ impl Process {
         };
 
         let stop = params.stop.clone();
-        let process = Self { runtime, host, stop, node: Arc::default(), exit: Arc::default() };
+        let (node, exit) = (Arc::default(), Arc::default());
+        let process = Self { runtime, host, stop, node, exit, clock };
         let (running, exit) = (Arc::clone(&process.node), Arc::clone(&process.exit));
         let on_start = Box::new(move |node: &mut Node, _serving| {
             node.parts.service.set_break_glass(Some(admin_token().hash()));
@@ -213,13 +217,13 @@ impl Process {
     /// outside the log and the flusher, such as storing a received snapshot, take `disk_delay`.
     pub(crate) fn tick(&self, ms: u64, disk_delay: Duration) {
         work_in_place(disk_delay);
-        self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
+        lock(&self.clock).run(&self.runtime, ms);
     }
 
     /// Advances the clock without running tasks in between, as after a process pause.
     pub(crate) fn skip(&self, ms: u64, disk_delay: Duration) {
         work_in_place(disk_delay);
-        self.runtime.block_on(async { tokio::time::advance(Duration::from_millis(ms)).await });
+        lock(&self.clock).skip(&self.runtime, ms);
     }
 
     /// Starts to write the queued log records. Returns false if there are none.

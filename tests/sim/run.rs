@@ -8,13 +8,13 @@ use crate::clients::ServiceClients;
 use crate::cluster::Cluster;
 use crate::fault_coverage::{FaultCoverage, Tally};
 use crate::faults::outages::{self, Outage};
-use crate::faults::{self, Plan, partial, upgrades};
+use crate::faults::{self, Plan, Target, partial, upgrades};
 use crate::net::Net;
 use crate::node::Common;
 use crate::oracle::{Counts, Oracle};
 use crate::panics;
 use crate::random::Random;
-use crate::swarm::Breadth;
+use crate::swarm::{Breadth, is_ordinary};
 use crate::trace::{Now, Trace, lock};
 use crate::users::{UserKind, UserMix, Users};
 use crate::workload::Workload;
@@ -96,15 +96,23 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
     panics::watch();
     let mut random = Random::new(seed);
     let breadth = Breadth::of(seed);
-    let mix = seed.is_multiple_of(2).then(|| UserMix::draw(breadth, &mut random.fork()));
+    let mix = if is_ordinary(seed) {
+        Some(UserMix::draw_ordinary(&mut random.fork()))
+    } else {
+        seed.is_multiple_of(2).then(|| UserMix::draw(breadth, &mut random.fork()))
+    };
     let auth_required = mix.as_ref().is_some_and(|mix| mix.auth_required);
     let mut cluster = new_cluster(&mut random, length, auth_required);
     let Common { members, coverage, .. } = cluster.common.clone();
 
     let is_idle = mix.as_ref().is_some_and(UserMix::has_only_patient_jobs);
     let busy_ms = if is_idle { 0 } else { random.within(length.busy_ms, length.busy_ms_max) };
-    let mut plan =
-        faults::plan(&mut random.fork(), &members, busy_ms, breadth, mix.as_ref(), &coverage);
+    let mut plan = match mix.as_ref().and_then(|mix| mix.ordinary) {
+        Some(conditions) => conditions.plan(&mut random.fork(), &members, busy_ms, &coverage),
+        None => {
+            faults::plan(&mut random.fork(), &members, busy_ms, breadth, mix.as_ref(), &coverage)
+        }
+    };
     let mut outage = None;
     if breadth == Breadth::Wide {
         upgrades::add_to(&mut plan, &mut random.fork(), &members, &coverage);
@@ -207,7 +215,10 @@ fn run_faults(
         cluster.tick();
         workload.tick(1);
         if let Some(receiver) = workload.take_write_receiver() {
-            plan.aim_at(receiver, cluster.now.ms());
+            plan.aim_at(Target::WriteOfUser, receiver, cluster.now.ms());
+        }
+        if let Some(node) = cluster.take_stepping_node() {
+            plan.aim_at(Target::StepOfNode, node, cluster.now.ms());
         }
     }
     if let Some(outage) = outage {

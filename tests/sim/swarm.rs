@@ -10,6 +10,11 @@ use crate::random::Random;
 /// Of this many consecutive seeds, two are wide: one for each workload.
 const SEEDS_PER_WIDE_PAIR: u64 = 8;
 
+/// Whether the seed has users and [ordinary conditions](crate::faults::ordinary) instead of faults.
+pub(crate) fn is_ordinary(seed: u64) -> bool {
+    seed % SEEDS_PER_WIDE_PAIR == 4
+}
+
 /// How much a seed turns on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Breadth {

@@ -88,6 +88,7 @@ impl Cluster {
                 ));
             }
             if let Acknowledgement::Vote(vote) = acknowledgement {
+                self.stepping_node = Some(id);
                 self.process_vote(id, vote);
             }
         }
@@ -124,6 +125,9 @@ impl Cluster {
         }
         let Some(durable) = node.durable().filter(|_| node.running().is_some()) else { return };
 
+        if unlinks != checked_unlinks {
+            self.stepping_node = Some(id);
+        }
         (node.durability.unchecked_writes, node.durability.checked_unlinks) = (0, unlinks);
         if let Err(error) = recover(&node.hardware, durable, node.snapshot_end()) {
             self.report_unsynced(&format!("after a power cut of node {id}, {error}"));

@@ -86,6 +86,7 @@ impl Roster {
         match &mut step {
             Step::Cut(cut) | Step::BlockDials(cut) | Step::Heal(cut) => *cut = links(cut)?,
             Step::Crash { node, .. }
+            | Step::Reset { node, .. }
             | Step::Start { node }
             | Step::Stop { node, .. }
             | Step::Distance { node, .. }
@@ -98,6 +99,8 @@ impl Roster {
             | Step::ClockRate { node, .. } => *node = other(*node)?,
             Step::Transfer { to } | Step::Replay { to } => *to = other(*to)?,
             Step::LinkQuality(_)
+            | Step::BlockDialsToLeader
+            | Step::PeerLatency { .. }
             | Step::Dns(_)
             | Step::WallClock { .. }
             | Step::WhenSnapshot(_)

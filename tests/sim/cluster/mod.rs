@@ -147,6 +147,7 @@ pub(crate) struct Cluster {
     /// The longest time from the end of all faults until every member served a write.
     pub(crate) slowest_healing_ms: u64,
     leader: Option<u64>,
+    stepping_node: Option<u64>,
 }
 
 impl Cluster {
@@ -181,6 +182,7 @@ impl Cluster {
             slowest_recovery_ms: 0,
             slowest_healing_ms: 0,
             leader: None,
+            stepping_node: None,
         }
     }
 
@@ -308,6 +310,7 @@ impl Cluster {
         if installed > node.snapshot_at {
             self.common.coverage.reach("a snapshot installed");
             node.snapshot_at = installed;
+            self.stepping_node = Some(id);
         }
         if node.kept_at.is_some_and(|at| at <= now) {
             process.flush_state();
@@ -388,6 +391,13 @@ impl Cluster {
             && running.len() == counts().count()
             && running.iter().any(|process| process.serves())
             && applied.iter().all(|index| *index == applied[0])
+    }
+
+    /// Returns a node that has taken a step of its own since the last call. It has granted a vote,
+    /// started to serve as leader, installed a snapshot or deleted a file, or a lease is about to
+    /// expire there.
+    pub(crate) fn take_stepping_node(&mut self) -> Option<u64> {
+        self.stepping_node.take()
     }
 
     /// Makes the serving leader append an entry.

@@ -98,6 +98,7 @@ impl Cluster {
         if self.leader != Some(*id) {
             self.leader = Some(*id);
             self.leaders += 1;
+            self.stepping_node = Some(*id);
             self.stable_since = self.stable_since.max(now);
             if let Some((fault, to, at)) = self.transfer.take()
                 && to == *id
@@ -154,6 +155,9 @@ impl Cluster {
         let (waiter, expiry) = {
             let mut oracle = lock(&self.common.oracle);
             oracle.calm_since = self.stable_since;
+            if oracle.due_at_ms == Some(now + 1) {
+                self.stepping_node = self.leader;
+            }
             (oracle.waiters > 0, oracle.due_at_ms.is_some_and(|due| due <= now + PENDING_MS))
         };
         self.common.coverage.set_busy(waiter, expiry, snapshot);

@@ -28,6 +28,9 @@ impl Cluster {
         match step {
             Step::Cut(links) => self.common.net.block(links, fault),
             Step::BlockDials(links) => self.common.net.block_dials(links, fault),
+            Step::BlockDialsToLeader => self.block_dials_to_leader(fault),
+            Step::Reset { node, spares_clients } => self.reset(*node, *spares_clients, fault),
+            Step::PeerLatency { delay_ms } => self.common.net.set_peer_latency(*delay_ms, fault),
             Step::Heal(links) => self.common.net.unblock(links),
             Step::LinkQuality(link_quality) => {
                 self.common.net.set_link_quality(*link_quality, fault);
@@ -87,6 +90,22 @@ impl Cluster {
         }
     }
 
+    fn block_dials_to_leader(&self, fault: FaultId) {
+        let Some(leader) = self.leader else { return };
+        let links: Vec<_> = self.common.members.iter().map(|member| (*member, leader)).collect();
+        self.common.net.block_dials(&links, fault);
+    }
+
+    fn reset(&mut self, id: u64, spares_clients: bool, fault: FaultId) {
+        if spares_clients {
+            self.common.net.disconnect_peers(id);
+        } else {
+            self.common.net.disconnect(id);
+        }
+        self.stable.ends();
+        self.common.coverage.mark_triggered(fault);
+    }
+
     fn stop(&mut self, id: u64, fault: FaultId, away_ms: u64) {
         if let Some(node) = self.nodes.get_mut(&id)
             && let Some(process) = &node.process
@@ -136,6 +155,7 @@ impl Cluster {
         let mut steps = vec![
             Step::Heal(all.collect()),
             Step::LinkQuality(HEALTHY_LINKS),
+            Step::PeerLatency { delay_ms: (0, 0) },
             Step::Dns(DnsHealth::Healthy),
         ];
         for node in members {

@@ -16,6 +16,7 @@ mod links;
 mod lossy_network;
 mod members;
 mod mtu;
+pub(crate) mod ordinary;
 pub(crate) mod outages;
 pub(crate) mod partial;
 mod partitions;
@@ -31,12 +32,13 @@ mod wall_clocks;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::aimed::AimedFaults;
+pub(crate) use self::aimed::Target;
 use crate::disk::Survival;
 use crate::fault_coverage::{FaultCoverage, FaultId};
 use crate::net::{DnsHealth, LinkQuality};
 use crate::random::Random;
 use crate::swarm::Breadth;
-use crate::users::UserMix;
+use crate::users::{UserKind, UserMix};
 
 /// One change that the simulation makes to nodes or network.
 #[derive(Debug, Clone)]
@@ -45,8 +47,19 @@ pub(crate) enum Step {
     Cut(Vec<(u64, u64)>),
     /// Blocks the streams that the first node of each pair opens to the second.
     BlockDials(Vec<(u64, u64)>),
+    /// Blocks the streams that the other members open to the leader.
+    BlockDialsToLeader,
     Heal(Vec<(u64, u64)>),
+    /// Resets the streams of a node.
+    Reset {
+        node: u64,
+        spares_clients: bool,
+    },
     LinkQuality(LinkQuality),
+    /// Adds a delay from this range to each packet between two nodes.
+    PeerLatency {
+        delay_ms: (u64, u64),
+    },
     /// Adds this delay to each packet from or to the node.
     Distance {
         node: u64,
@@ -202,7 +215,8 @@ const USER_KINDS: &[(&str, Kind)] = &[
 
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
     let planned = KINDS.iter().chain(USER_KINDS).map(|(name, _)| *name);
-    planned.chain(aimed::KINDS).chain(outages::KINDS).chain([upgrades::KIND, partial::KIND])
+    let others = [upgrades::KIND, partial::KIND, ordinary::KIND];
+    planned.chain(aimed::KINDS).chain(outages::KINDS).chain(others)
 }
 
 /// All faults of a run.
@@ -219,12 +233,13 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Reports that a user has just sent a write to `receiver`, which may start a fault.
-    pub(crate) fn aim_at(&mut self, receiver: u64, now: u64) {
+    /// Reports that a node is about to receive a write or has taken a step, which may start a fault.
+    pub(crate) fn aim_at(&mut self, target: Target, node: u64, now: u64) {
         let is_quiet = self.quiet_from.range(now.saturating_sub(QUIET_MS.1)..=now).next().is_some();
         if let Some(aimed) = &mut self.aimed
+            && aimed.target == target
             && !is_quiet
-            && let Some((fault, steps)) = aimed.draw(receiver, now)
+            && let Some((fault, steps)) = aimed.draw(node, now)
         {
             self.add(fault, steps);
         }
@@ -250,8 +265,13 @@ impl Plan {
 const QUIET_PER_MILLE: u64 = 60;
 const QUIET_MS: (u64, u64) = (9_000, 12_000);
 
-/// Probability, per mille, that a run has aimed faults if its users write by name.
-const AIMED_PER_MILLE: u64 = 600;
+/// Probabilities, per mille, that a run has faults that are aimed at the writes of its users, and
+/// otherwise at the steps of its nodes.
+const AIMED_AT_WRITES_PER_MILLE: u64 = 600;
+const AIMED_AT_STEPS_PER_MILLE: u64 = 250;
+
+/// The latency between the nodes in a run with a crowd, whose writes then queue at the leader.
+const CROWD_LATENCY_MS: (u64, u64) = (35, 35);
 
 /// Probability, per mille, that the nodes of a run without users are in different regions. Every
 /// request is then in flight for longer, and meets more of the other events. The shortest timeouts
@@ -268,11 +288,18 @@ pub(crate) fn plan(
     coverage: &FaultCoverage,
 ) -> Plan {
     let mut plan = Plan { upto_ms, ..Plan::default() };
-    if users.is_some_and(UserMix::writes_by_name) && random.per_mille(AIMED_PER_MILLE) {
-        plan.aimed = Some(AimedFaults::new(random.fork(), nodes, coverage));
+    if users.is_some_and(|users| users.has(UserKind::Crowd)) {
+        let latency = Step::PeerLatency { delay_ms: CROWD_LATENCY_MS };
+        plan.add(coverage.plan(regions::KIND), [(regions::FORMED_AT_MS, latency)]);
+    }
+
+    if users.is_some() && random.per_mille(AIMED_AT_WRITES_PER_MILLE) {
+        plan.aimed = Some(AimedFaults::new(Target::WriteOfUser, random.fork(), nodes, coverage));
         if breadth == Breadth::Narrow {
             return plan;
         }
+    } else if random.per_mille(AIMED_AT_STEPS_PER_MILLE) {
+        plan.aimed = Some(AimedFaults::new(Target::StepOfNode, random.fork(), nodes, coverage));
     }
 
     if users.is_none() && random.per_mille(SPREAD_PER_MILLE) {

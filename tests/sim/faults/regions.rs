@@ -9,7 +9,7 @@ pub(super) const KIND: &str = "region";
 const DELAY_MS: (u64, u64) = (20, 120);
 
 /// The time at which a new cluster has formed. Other faults rely on that.
-const FORMED_AT_MS: u64 = 1_000;
+pub(super) const FORMED_AT_MS: u64 = 1_000;
 
 /// Puts every node into a region of its own, until all faults are healed.
 pub(super) fn spread_all(random: &mut Random, nodes: &[u64]) -> Vec<TimedStep> {

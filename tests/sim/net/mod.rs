@@ -46,7 +46,8 @@ pub(crate) const PEER_PORT: u16 = 1;
 pub(crate) const API_PORT: u16 = 2;
 pub(crate) const REDIS_PORT: u16 = 3;
 
-/// The numbers of the hosts on which clients run. Those of the nodes are lower.
+/// The numbers of the hosts on which clients run. Those of the nodes are lower. Jobs run on all but
+/// the first.
 pub(crate) const CLIENT_HOSTS: Range<u64> = 200..206;
 
 /// Range of the retransmission and reconnect interval, in milliseconds.
@@ -92,6 +93,10 @@ struct State {
     mtus: BTreeMap<u64, (usize, FaultId)>,
     /// The hosts in another region, each with its extra delay in one direction and its fault.
     distances: BTreeMap<u64, (u64, FaultId)>,
+    /// The range of the extra delay between two nodes, and its fault.
+    peer_latency: ((u64, u64), FaultId),
+    /// The node to which a job has sent a write, since [`Net::take_receiver_of_job`].
+    receiver_of_job: Option<u64>,
     dns: (DnsHealth, FaultId),
     /// The hosts that have power, and so refuse a connection to a closed port.
     powered: BTreeSet<u64>,
@@ -127,7 +132,13 @@ impl State {
     }
 
     /// Returns the extra delay of a packet between two hosts.
-    fn distance_ms(&self, from: u64, to: u64) -> u64 {
+    fn distance_ms(&mut self, from: u64, to: u64) -> u64 {
+        let ((shortest_ms, longest_ms), fault) = self.peer_latency;
+        if longest_ms > 0 && from.max(to) < CLIENT_HOSTS.start {
+            self.coverage.mark_triggered(fault);
+            return self.random.within(shortest_ms, longest_ms + 1);
+        }
+
         let Some((delay_ms, fault)) = self.distances.get(&from).or(self.distances.get(&to)) else {
             return 0;
         };
@@ -157,6 +168,8 @@ impl Net {
             firewalls: BTreeMap::new(),
             mtus: BTreeMap::new(),
             distances: BTreeMap::new(),
+            peer_latency: ((0, 0), HEALING),
+            receiver_of_job: None,
             dns: (DnsHealth::Healthy, HEALING),
             powered: BTreeSet::new(),
             listeners: BTreeMap::new(),
@@ -185,6 +198,16 @@ impl Net {
         let mut state = lock(&self.state);
         for id in state.pipes_of(node) {
             state.break_pipe(id);
+        }
+    }
+
+    /// Resets the streams between a node and its peers.
+    pub(crate) fn disconnect_peers(&self, node: u64) {
+        let mut state = lock(&self.state);
+        for id in state.pipes_of(node) {
+            if state.pipes[&id].is_between_peers() {
+                state.break_pipe(id);
+            }
         }
     }
 
@@ -218,6 +241,11 @@ impl Net {
         if delay_ms > 0 {
             state.distances.insert(host, (delay_ms, fault));
         }
+    }
+
+    /// Sets the extra delay between the nodes, which replaces their distances. `(0, 0)` ends it.
+    pub(crate) fn set_peer_latency(&self, delay_ms: (u64, u64), fault: FaultId) {
+        lock(&self.state).peer_latency = (delay_ms, fault);
     }
 
     /// Sets the condition of all links. [`HEALTHY_LINKS`] ends the fault.
@@ -276,6 +304,7 @@ impl Net {
         state.link_quality_fault == HEALING
             && state.mtus.is_empty()
             && state.distances.is_empty()
+            && state.peer_latency.0 == (0, 0)
             && state.blocked_dials.is_empty()
             && !state.active_pipes().any(Pipe::is_replaying)
     }
@@ -293,6 +322,11 @@ impl Net {
     /// Takes the acknowledgements that were sent since the last call, each with its sender.
     pub(crate) fn take_acknowledgements(&self) -> Vec<(u64, Acknowledgement)> {
         std::mem::take(&mut lock(&self.state).acknowledgements)
+    }
+
+    /// Returns the node to which a job has sent its latest write, since the last call.
+    pub(crate) fn take_receiver_of_job(&self) -> Option<u64> {
+        lock(&self.state).receiver_of_job.take()
     }
 
     /// Replays an old connection to this node over a new one that seems to come from the same peer.

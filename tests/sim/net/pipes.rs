@@ -81,6 +81,10 @@ impl Pipe {
         CLIENT_HOSTS.contains(&self.from)
     }
 
+    pub(super) fn is_between_peers(&self) -> bool {
+        self.port == PEER_PORT
+    }
+
     pub(super) fn has_unread_write_by_name(&self) -> bool {
         !self.arrived.is_empty() && self.delivery.is_write_by_name()
     }
@@ -160,6 +164,8 @@ impl State {
             && let Some(inbound) = self.pipes.get(&other)
         {
             inbound.delivery.record_end(now);
+        } else if from > CLIENT_HOSTS.start && !bytes.is_empty() && !bytes.starts_with(b"GET ") {
+            self.receiver_of_job = Some(to);
         }
         let delay = delay + self.distance_ms(from, to);
         if let Some(pipe) = self.pipes.get_mut(&id) {

@@ -42,7 +42,8 @@ impl Admin {
     /// Creates the credentials of the users, and returns their access token.
     async fn create_credentials(&mut self) -> String {
         let rights = ["acquire", "inspect", "force"];
-        let quotas = json!({"requests_per_second": self.random.pick(&RATE_QUOTAS)});
+        let rate_quota = self.random.pick(&RATE_QUOTAS).filter(|_| self.env.ordinary.is_none());
+        let quotas = json!({"requests_per_second": rate_quota});
         let identities = json!({"identities": [
             {"name": "users", "rights": rights, "quotas": quotas},
             {"name": "shop", "rights": rights, "quotas": quotas, "jwt": jwt::CI.conditions()},

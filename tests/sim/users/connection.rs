@@ -32,6 +32,8 @@ pub(super) struct Connection {
     timeout: Duration,
     /// The probability, per mille, that the client closes a connection that it could reuse.
     close_per_mille: u64,
+    /// The probability, per mille, that it closes its sending side after a request, as `nc -N` does.
+    half_close_per_mille: u64,
     random: Random,
     token: String,
     open: Option<OpenConnection>,
@@ -68,6 +70,7 @@ impl Connection {
             balancer: balancer.clone(),
             timeout: Duration::from_millis(*random.pick(&env.timeouts_ms)),
             close_per_mille: *random.pick(&[0, 200, 1_000]),
+            half_close_per_mille: *random.pick(&[0, 0, 200, 700]),
             random: random.fork(),
             token: String::new(),
             open: None,
@@ -89,6 +92,12 @@ impl Connection {
     /// Makes the client reuse its connection whenever it can.
     pub(super) fn keep_open(&mut self) {
         self.close_per_mille = 0;
+        self.half_close_per_mille = 0;
+    }
+
+    /// Returns true with a probability of `rate` per mille.
+    pub(super) fn draws(&mut self, rate: u64) -> bool {
+        self.random.per_mille(rate)
     }
 
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
@@ -139,14 +148,39 @@ impl Connection {
         self.send_observed(request, on_send).await
     }
 
+    /// Sends a write and exits without reading its reply. A process that has left an earlier reply
+    /// unread `resets` its connection. Returns the record of the request, if it was sent.
+    pub(super) async fn send_and_exit(
+        &mut self,
+        request: &Request,
+        resets: bool,
+    ) -> Option<Delivery> {
+        let (mut open, delivery) = self.open_for(request).await?;
+        *lock(&self.env.write_receiver) = Some(self.last_node);
+        open.socket.write_all(request.encode(&self.token).as_bytes()).await.ok()?;
+        if resets {
+            open.socket.into_inner().reset();
+        }
+        Some(delivery)
+    }
+
+    async fn open_for(&mut self, request: &Request) -> Option<(OpenConnection, Delivery)> {
+        let started_at = self.env.now.ms();
+        let Some(open) = self.reuse_or_connect(request.port()).await else {
+            self.env.oracle().check_error(started_at, &format_args!("no node accepts {request:?}"));
+            return None;
+        };
+        let delivery = open.socket.get_ref().delivery()?;
+        self.last_node = open.socket.get_ref().remote_host;
+        Some((open, delivery))
+    }
+
     async fn send_observed(
         &mut self,
         request: &Request,
         on_send: impl FnOnce(u64, Delivery),
     ) -> Result<Response, SendError> {
-        let mut open = self.reuse_or_connect(request.port()).await.ok_or(SendError::NotSent)?;
-        let delivery = open.socket.get_ref().delivery().ok_or(SendError::NotSent)?;
-        self.last_node = open.socket.get_ref().remote_host;
+        let (mut open, delivery) = self.open_for(request).await.ok_or(SendError::NotSent)?;
         on_send(self.last_node, delivery.clone());
         if let Some((first, first_delivery)) = self.abandoned.take()
             && first == *request
@@ -156,15 +190,21 @@ impl Connection {
             self.env.coverage.reach("a retry that raced with its first copy");
         }
 
-        let Ok((response, stays_open)) = self.exchange(&mut open, request).await else {
+        let sent_at = self.env.now.ms();
+        // Just after a stall, a node cannot tell a half-close from a client that has gone.
+        let half_closes = self.random.per_mille(self.half_close_per_mille)
+            && !self.env.ordinary.is_some_and(|conditions| conditions.may_meet_stall(sent_at));
+        let Ok((response, stays_open)) = self.exchange(&mut open, request, half_closes).await
+        else {
+            self.env.oracle().check_error(sent_at, &format_args!("no response to {request:?}"));
             self.abandoned = Some((request.clone(), delivery));
             if self.random.per_mille(RESET_PER_MILLE) {
                 open.socket.into_inner().reset();
             }
             return Err(SendError::Unknown);
         };
-        self.env.oracle().record_response(request, &response);
-        if stays_open && !self.random.per_mille(self.close_per_mille) {
+        self.env.oracle().record_response(request, &response, sent_at);
+        if stays_open && !half_closes && !self.random.per_mille(self.close_per_mille) {
             self.open = Some(open);
         }
         Ok(response)
@@ -219,7 +259,10 @@ impl Connection {
         let mut open = OpenConnection { socket: BufReader::new(socket), port, marked_down };
         if port == REDIS_PORT && !self.token.is_empty() {
             // After a rejection, the next command reports that it is not authenticated.
-            self.exchange(&mut open, &Request::redis(&["AUTH", &self.token])).await.ok()?;
+            let half_closes = false;
+            self.exchange(&mut open, &Request::redis(&["AUTH", &self.token]), half_closes)
+                .await
+                .ok()?;
         }
         Some(open)
     }
@@ -228,9 +271,13 @@ impl Connection {
         &self,
         open: &mut OpenConnection,
         request: &Request,
+        half_closes: bool,
     ) -> io::Result<(Response, bool)> {
         let exchanging = async {
             open.socket.write_all(request.encode(&self.token).as_bytes()).await?;
+            if half_closes {
+                open.socket.shutdown().await?;
+            }
             request.read_response(&mut open.socket).await
         };
         let result = open.marked_down.run_until_cancelled(timeout(self.timeout, exchanging)).await;

@@ -1,10 +1,20 @@
 //! The kinds of users that a seed turns on.
 
+use crate::faults::ordinary::Conditions;
 use crate::random::Random;
 use crate::swarm::Breadth;
 
 /// The timeouts of libraries, in milliseconds. With the last, only the load balancer gives up.
 const TIMEOUTS_MS: [u64; 6] = [100, 500, 1_000, 2_000, 5_000, 30_000];
+
+/// The timeout of a client that waits for its responses.
+const PATIENT_TIMEOUT_MS: u64 = 30_000;
+
+/// The timeouts of clients beside a crowd. A plain write is faster, and one in the crowd is slower.
+const CROWD_TIMEOUTS_MS: [u64; 2] = [300, 500];
+
+/// Probability, per mille, that a narrow run has values that are stored in several parts.
+const LARGE_VALUES_PER_MILLE: u64 = 150;
 
 /// Probability, per mille, that a wide run ends with patient jobs and a partial fault.
 const PATIENT_JOBS_PER_MILLE: u64 = 400;
@@ -13,7 +23,7 @@ const PATIENT_JOBS_PER_MILLE: u64 = 400;
 const FOREIGN_CLUSTER_PER_MILLE: u64 = 400;
 
 /// Probability, per mille, that aimed faults wait for any write, and not only for those by name.
-const ANY_WRITE_PER_MILLE: u64 = 400;
+const ANY_WRITE_PER_MILLE: u64 = 600;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UserKind {
@@ -24,11 +34,28 @@ pub(crate) enum UserKind {
     /// Writers, counters and a task queue.
     Writers,
     Visitors,
+    /// Clients that send random Redis commands for keys of their own.
+    Scripts,
+    /// Clients that keep one key busy, and pollers whose releases wait behind them.
+    Crowd,
 }
 
 impl UserKind {
-    const ALL: [Self; 5] =
-        [Self::Jobs, Self::PatientJobs, Self::Pollers, Self::Writers, Self::Visitors];
+    /// The kinds from which a seed chooses. Those with the most variants are listed twice.
+    const WEIGHTED: [Self; 9] = [
+        Self::Jobs,
+        Self::Jobs,
+        Self::PatientJobs,
+        Self::Pollers,
+        Self::Pollers,
+        Self::Writers,
+        Self::Visitors,
+        Self::Scripts,
+        Self::Crowd,
+    ];
+
+    /// The kinds that expect no error under ordinary conditions.
+    const ORDINARY: [Self; 4] = [Self::Jobs, Self::Pollers, Self::Writers, Self::Scripts];
 }
 
 /// The users of one run, and their common settings.
@@ -38,27 +65,56 @@ pub(crate) struct UserMix {
     pub(crate) auth_required: bool,
     pub(super) has_foreign_cluster: bool,
     pub(super) aims_at_any_write: bool,
+    pub(super) has_large_values: bool,
+    /// Set if the run has these conditions instead of faults.
+    pub(crate) ordinary: Option<Conditions>,
     /// Each client with one address has one of these timeouts.
     pub(super) timeouts_ms: Vec<u64>,
 }
 
 impl UserMix {
     pub(crate) fn draw(breadth: Breadth, random: &mut Random) -> Self {
-        let mut kinds = breadth.choose(random, &UserKind::ALL);
+        let mut kinds = breadth.choose(random, &UserKind::WEIGHTED);
         if breadth == Breadth::Wide {
             kinds.retain(|kind| match kind {
                 UserKind::PatientJobs => random.per_mille(PATIENT_JOBS_PER_MILLE),
                 UserKind::Visitors => random.per_mille(400),
-                UserKind::Jobs | UserKind::Pollers | UserKind::Writers => true,
+                UserKind::Crowd => false,
+                UserKind::Jobs | UserKind::Pollers | UserKind::Writers | UserKind::Scripts => true,
             });
         }
         let auth_required = kinds.contains(&UserKind::Visitors) || random.per_mille(250);
-        let timeouts_ms = breadth.choose(random, &TIMEOUTS_MS);
+        let timeouts_ms = if kinds.contains(&UserKind::Crowd) {
+            CROWD_TIMEOUTS_MS.to_vec()
+        } else {
+            breadth.choose(random, &TIMEOUTS_MS)
+        };
         let has_foreign_cluster = breadth == Breadth::Narrow
             && kinds.contains(&UserKind::Jobs)
             && random.per_mille(FOREIGN_CLUSTER_PER_MILLE);
-        let aims_at_any_write = random.per_mille(ANY_WRITE_PER_MILLE);
-        Self { kinds, auth_required, has_foreign_cluster, aims_at_any_write, timeouts_ms }
+        Self {
+            kinds,
+            auth_required,
+            has_foreign_cluster,
+            aims_at_any_write: random.per_mille(ANY_WRITE_PER_MILLE),
+            has_large_values: breadth == Breadth::Narrow
+                && random.per_mille(LARGE_VALUES_PER_MILLE),
+            ordinary: None,
+            timeouts_ms,
+        }
+    }
+
+    /// Draws users that wait for their responses, and the ordinary conditions that they meet.
+    pub(crate) fn draw_ordinary(random: &mut Random) -> Self {
+        Self {
+            kinds: random.some_of(&UserKind::ORDINARY),
+            auth_required: random.per_mille(250),
+            has_foreign_cluster: false,
+            aims_at_any_write: false,
+            has_large_values: false,
+            ordinary: Some(Conditions::draw(random)),
+            timeouts_ms: vec![PATIENT_TIMEOUT_MS],
+        }
     }
 
     pub(crate) fn has(&self, kind: UserKind) -> bool {
@@ -68,9 +124,5 @@ impl UserMix {
     /// Whether no user works during the planned faults.
     pub(crate) fn has_only_patient_jobs(&self) -> bool {
         self.kinds == [UserKind::PatientJobs]
-    }
-
-    pub(crate) fn writes_by_name(&self) -> bool {
-        self.has(UserKind::Pollers) || self.has(UserKind::Writers)
     }
 }

@@ -6,20 +6,23 @@
 //!  pollers ─┬─ connection ── load balancer ───────┴─> net ─> listeners of the nodes
 //!  writers ─┤
 //!  counters ┤
+//!  scripts ─┤
+//!  crowd ───┤
 //!  queues ──┤
 //!  visitors ┤
 //!  admin ───┘        what they saw ─> oracle <─ the log
 //! ```
 //!
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
-//! `writers`, `counters` and `queues` change data without a lock, and `visitors` lose their
-//! credentials. Some connections of jobs lead to a `foreign_cluster`. Each seed turns on a random
+//! `writers`, `counters`, `scripts`, `queues` and the `crowd` change data without a lock, and
+//! `visitors` lose their credentials. Some connections of jobs lead to a `foreign_cluster`. Each seed turns on a random
 //! subset of them; see `mix.rs`.
 
 mod admin;
 mod balancer;
 mod connection;
 mod counters;
+mod crowd;
 mod foreign_cluster;
 mod jobs;
 mod jwt;
@@ -30,6 +33,7 @@ mod pollers;
 mod process;
 mod queues;
 mod recipes;
+mod scripts;
 mod visitors;
 mod wire;
 mod writers;
@@ -52,6 +56,7 @@ use self::visitors::Visitors;
 use self::writers::{Register, Writer};
 use crate::cluster::Cluster;
 use crate::fault_coverage::FaultCoverage;
+use crate::faults::ordinary::Conditions;
 use crate::net::{CLIENT_HOSTS, Net};
 use crate::random::Random;
 use crate::trace::{Now, lock};
@@ -64,6 +69,10 @@ const POLLERS_PER_LOCK: u64 = 3;
 /// suspends their processes.
 const QUEUE_PER_MILLE: u64 = 300;
 const SUSPENSIONS_PER_MILLE: u64 = 300;
+
+/// The numbers of clients that overwrite one key, and of those that increment one in a crowd.
+const OVERWRITERS: u64 = 3;
+const CROWD_SIZE: u64 = 8;
 
 /// What all users of a run share.
 #[derive(Clone)]
@@ -80,6 +89,10 @@ struct UserEnv {
     access_token: Arc<OnceLock<String>>,
     is_stopping: Arc<AtomicBool>,
     aims_at_any_write: bool,
+    has_large_values: bool,
+    has_crowd: bool,
+    /// Set if the run has these conditions instead of faults.
+    ordinary: Option<Conditions>,
     /// The node to which the latest write that is worth a fault was sent, until the run takes it.
     write_receiver: Arc<Mutex<Option<u64>>>,
 }
@@ -91,6 +104,12 @@ impl UserEnv {
 
     fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many of these clients may compete for a key that each reads before it writes.
+    /// They take turns, which needs a fast cluster if none may miss its deadline.
+    fn competitors(&self, count: u64) -> u64 {
+        if self.ordinary.is_none_or(Conditions::is_fast) { count } else { count.min(1) }
     }
 
     /// Waits until the cluster is prepared, and returns the access token of the users.
@@ -116,6 +135,7 @@ pub(crate) struct Users {
     balancer: Balancer,
     job_processes: Vec<JobProcess>,
     foreign_cluster: Option<ForeignCluster>,
+    aims_at_jobs: bool,
 }
 
 impl Users {
@@ -130,13 +150,16 @@ impl Users {
             now: cluster.now.clone(),
             net: common.net.clone(),
             coverage: common.coverage.clone(),
-            oracle: UserOracle::start(cluster),
+            oracle: UserOracle::start(cluster, mix.ordinary),
             nodes,
             auth_required: common.auth_required,
             timeouts_ms: mix.timeouts_ms.clone(),
             access_token: Arc::default(),
             is_stopping: Arc::default(),
             aims_at_any_write: mix.aims_at_any_write,
+            has_large_values: mix.has_large_values,
+            has_crowd: mix.has(UserKind::Crowd),
+            ordinary: mix.ordinary,
             write_receiver: Arc::default(),
         };
 
@@ -146,11 +169,15 @@ impl Users {
         let job_processes = job_hosts.map(|host| JobProcess::new(host, &env, random.fork()));
         let job_processes = job_processes.collect();
 
+        // Without other clients, the aimed faults would have no target.
+        let aims_at_jobs = mix.aims_at_any_write || !mix.has(UserKind::Pollers);
+        let foreign_cluster = None;
         let mut users =
-            Self { env, random, scripts, balancer, job_processes, foreign_cluster: None };
+            Self { env, random, scripts, balancer, job_processes, foreign_cluster, aims_at_jobs };
         users.start_scripts(mix);
         if mix.has(UserKind::Jobs) {
-            let has_suspensions = users.random.per_mille(SUSPENSIONS_PER_MILLE);
+            let has_suspensions =
+                mix.ordinary.is_none() && users.random.per_mille(SUSPENSIONS_PER_MILLE);
             for process in &mut users.job_processes {
                 process.start_jobs(has_suspensions, mix.has_foreign_cluster);
             }
@@ -170,17 +197,34 @@ impl Users {
             let visitors = Visitors::new(admin, visitor, subscriber, self.random.fork());
             self.scripts.spawn(visitors.run());
         }
-        if mix.has(UserKind::Pollers) {
-            self.start_pollers();
+        if mix.has(UserKind::Crowd) {
+            for _ in 0..CROWD_SIZE {
+                let member = crowd::increment(self.connection());
+                self.scripts.spawn(member);
+            }
+            self.start_pollers(&[Recipe::CacheAdd, Recipe::Spring]);
+        } else if mix.has(UserKind::Pollers) {
+            self.start_pollers(&Recipe::ALL);
+        }
+        if mix.has(UserKind::Scripts) {
+            for number in 0..self.random.within(1, 4) {
+                let script = scripts::run(number, self.connection(), self.random.fork());
+                self.scripts.spawn(script);
+            }
         }
         if mix.has(UserKind::Writers) {
             self.start_writers();
         }
     }
 
-    fn start_pollers(&mut self) {
-        for recipe in self.random.some_of(&Recipe::ALL) {
-            for number in 0..POLLERS_PER_LOCK {
+    fn start_pollers(&mut self, recipes: &[Recipe]) {
+        for recipe in self.random.some_of(recipes) {
+            let count = if recipe.reads_before_writing() {
+                self.env.competitors(POLLERS_PER_LOCK)
+            } else {
+                POLLERS_PER_LOCK
+            };
+            for number in 0..count {
                 let poller = Poller::new(recipe, number, self.connection(), self.random.fork());
                 self.scripts.spawn(poller.run());
             }
@@ -192,15 +236,21 @@ impl Users {
             let writer = Writer::new(register, self.connection(), self.random.fork());
             self.scripts.spawn(writer.run());
         }
-        for _ in 0..*self.random.pick(&[0, 0, 3]) {
+        for _ in 0..*self.random.pick(&[0, OVERWRITERS]) {
+            let overwriter = crowd::overwrite(self.connection(), self.random.fork());
+            self.scripts.spawn(overwriter);
+        }
+        for _ in 0..self.env.competitors(*self.random.pick(&[0, 0, 3])) {
             let counter = counters::draw_numbers(self.connection(), self.random.fork());
             self.scripts.spawn(counter);
         }
-        for _ in 0..*self.random.pick(&[0, 1, 3]) {
+        for _ in 0..self.env.competitors(*self.random.pick(&[0, 1, 3])) {
             let counter = counters::increment(self.connection(), self.random.fork());
             self.scripts.spawn(counter);
         }
-        if self.random.per_mille(QUEUE_PER_MILLE) {
+        if self.env.ordinary.is_none_or(Conditions::is_fast)
+            && self.random.per_mille(QUEUE_PER_MILLE)
+        {
             let producer = queues::produce(self.connection(), self.random.fork());
             self.scripts.spawn(producer);
             for _ in 0..self.random.within(1, 6) {
@@ -245,7 +295,8 @@ impl Workload for Users {
     }
 
     fn take_write_receiver(&mut self) -> Option<u64> {
-        lock(&self.env.write_receiver).take()
+        let receiver_of_job = self.env.net.take_receiver_of_job();
+        lock(&self.env.write_receiver).take().or(receiver_of_job.filter(|_| self.aims_at_jobs))
     }
 
     fn stop(&mut self) {

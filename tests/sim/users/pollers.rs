@@ -5,11 +5,13 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, SendError};
+use super::crowd::BUSY_KEY;
 use super::oracle::{HoldId, Work};
 use super::recipes::Recipe;
 use super::wire::{Request, Response};
-use super::writers::{Register, read_version, write_version};
+use super::writers::{Register, read_version, write_stale_state, write_version};
 use super::{UserEnv, sleep_ms};
+use crate::faults::ordinary::Conditions;
 use crate::invariants::local_validity_ms;
 use crate::random::Random;
 
@@ -19,8 +21,7 @@ const WORK_MS: (u64, u64) = (50, 1_500);
 
 /// Some steps of work are long, so that two of them outlast a TTL. Those are followed by a renewal
 /// and another step, as are some of the others.
-const LONG_WORK_MS: u64 = 5_000;
-const LONG_WORK_PER_MILLE: u64 = 50;
+const LONG_WORK_PER_MILLE: u64 = 80;
 const RENEWAL_PER_MILLE: u64 = 250;
 
 /// The nodes agree on the wall-clock time, which Symfony uses, only within a second.
@@ -39,6 +40,19 @@ const GIVE_UP_PER_MILLE: u64 = 500;
 
 /// Probability, per mille, that a poller checks that its release has had an effect.
 const READ_BACK_PER_MILLE: u64 = 300;
+
+/// Probability, per mille, that a holder is paused until its TTL has expired, and then continues.
+const PAUSE_PER_MILLE: u64 = 60;
+
+/// Probability, per mille, that a holder uses its handle again after its release, and the range of
+/// the time until then, in which another client can get the lock.
+const STALE_USE_PER_MILLE: u64 = 200;
+const STALE_USE_MS: (u64, u64) = (0, 800);
+
+/// Probability, per mille, that a holder exits without reading the reply to its release, and that
+/// its kernel then resets the connection.
+const EXIT_PER_MILLE: u64 = 150;
+const EXIT_RESET_PER_MILLE: u64 = 500;
 
 /// The id of a holder has this prefix, and ends with a period.
 const ID_PREFIX: &str = "poller-";
@@ -105,6 +119,16 @@ impl Poller {
             self.env.coverage.reach("a grant to a resent acquire");
         }
         self.work(hold, &id, &handle, sent_at).await;
+        if let Some(ttl_ms) = self.recipe.ttl_ms()
+            && self.random.per_mille(PAUSE_PER_MILLE)
+        {
+            self.env.coverage.reach("a poller paused beyond its TTL");
+            sleep_ms(ttl_ms + self.random.within(0, STALE_USE_MS.1)).await;
+            self.renew_stale(hold, &handle).await;
+        }
+        if self.random.per_mille(EXIT_PER_MILLE) && self.may_exit() {
+            return self.release_and_exit(hold, &handle).await;
+        }
         if !self.release(Some(hold), &handle).await {
             return;
         }
@@ -112,8 +136,81 @@ impl Poller {
         self.env.oracle().check_released(hold);
         // A late copy of any acquire with this id can take the lock again.
         let may_be_acquired_again = self.has_late_acquire || reuses_id;
-        if !may_be_acquired_again && self.random.per_mille(READ_BACK_PER_MILLE) {
+        if may_be_acquired_again {
+            return;
+        }
+        if self.random.per_mille(READ_BACK_PER_MILLE) {
             self.check_release(&id, &handle).await;
+        }
+        if self.random.per_mille(STALE_USE_PER_MILLE) {
+            sleep_ms(self.random.within(STALE_USE_MS.0, STALE_USE_MS.1)).await;
+            self.use_stale_handle(hold, &handle).await;
+        }
+    }
+
+    /// Renews a lock that the holder may have lost. If that succeeds, the log has to justify it.
+    async fn renew_stale(&mut self, hold: HoldId, handle: &str) {
+        // A late copy of the acquire can start another hold with this handle.
+        let Some(renewal) = self.recipe.renew(handle).filter(|_| !self.has_late_acquire) else {
+            return;
+        };
+        let sent_at = self.env.now.ms();
+        let result = self.connection.send(&renewal).await;
+        if result.is_ok_and(|response| self.recipe.is_renewed(&response)) {
+            self.env.oracle().believe(hold, self.deadline(sent_at));
+        }
+    }
+
+    /// Sends the requests of a holder that does not know that its lock has ended. None of them may
+    /// succeed, or harm the next holder.
+    async fn use_stale_handle(&mut self, hold: HoldId, handle: &str) {
+        self.env.coverage.reach("a handle used after its release");
+        self.renew_stale(hold, handle).await;
+        if self.recipe == Recipe::Terraform {
+            write_stale_state(&mut self.connection, handle).await;
+        }
+        if let Some(release) = self.recipe.release_by_handle(handle) {
+            let _any_result = self.connection.send(&release).await;
+        }
+    }
+
+    /// Whether the holder may exit without a reply. With faults, its release may then be lost, so
+    /// the lock needs a TTL. Under ordinary conditions, that happens only in a stall.
+    fn may_exit(&self) -> bool {
+        match self.env.ordinary {
+            Some(conditions) => !conditions.may_meet_stall(self.env.now.ms()),
+            None => self.recipe.ttl_ms().is_some(),
+        }
+    }
+
+    async fn release_and_exit(&mut self, hold: HoldId, handle: &str) {
+        let by_handle = self.recipe.release_by_handle(handle);
+        let is_by_name = by_handle.is_none();
+        let request = by_handle.or(self.recipe.release_by_name(handle));
+        let request = request.expect("each recipe has a release");
+        // A reset stops a release that needs a read or a second attempt.
+        let survives_reset = |conditions: Conditions| {
+            conditions.is_steady()
+                && (self.recipe == Recipe::Spring || !self.recipe.reads_before_writing())
+        };
+        let resets = self.random.per_mille(EXIT_RESET_PER_MILLE)
+            && self.env.ordinary.is_none_or(survives_reset);
+
+        self.env.oracle().start_release(hold, is_by_name);
+        let Some(delivery) = self.connection.send_and_exit(&request, resets).await else { return };
+        self.env.coverage.reach("a release whose reply nobody read");
+        if is_by_name {
+            self.env.oracle().record_copy(&self.recipe.lock(), None, delivery);
+        }
+
+        let sent_at = self.env.now.ms();
+        let Some(conditions) = self.env.ordinary else { return };
+        sleep_ms(2 * conditions.write_ms_max()).await;
+        if conditions.may_meet_stall(sent_at) {
+            // Connecting has taken until a stall, which may have stopped the release.
+            self.env.oracle().allow_leftover(self.recipe.lock(), &self.name);
+        } else {
+            self.env.oracle().check_unread_release(hold, sent_at);
         }
     }
 
@@ -147,7 +244,8 @@ impl Poller {
                 self.connection.send(request).await
             }
         };
-        if self.recipe.ttl_ms().is_some() || !self.random.per_mille(INTERRUPTION_PER_MILLE) {
+        let is_patient = self.recipe.ttl_ms().is_some() || self.env.ordinary.is_some();
+        if is_patient || !self.random.per_mille(INTERRUPTION_PER_MILLE) {
             return sending.await;
         }
         let delay = Duration::from_millis(self.random.within(INTERRUPTION_MS.0, INTERRUPTION_MS.1));
@@ -167,8 +265,8 @@ impl Poller {
         let mut renewed_at = sent_at;
         loop {
             let is_long = self.random.per_mille(LONG_WORK_PER_MILLE);
-            let work_ms =
-                if is_long { LONG_WORK_MS } else { self.random.within(WORK_MS.0, WORK_MS.1) };
+            let long_ms = self.recipe.ttl_ms().filter(|_| is_long).map(|ttl_ms| ttl_ms * 5 / 8);
+            let work_ms = long_ms.unwrap_or_else(|| self.random.within(WORK_MS.0, WORK_MS.1));
             sleep(self.time_left(renewed_at).min(Duration::from_millis(work_ms))).await;
 
             let continues = is_long || self.random.per_mille(RENEWAL_PER_MILLE);
@@ -255,16 +353,21 @@ impl Poller {
     /// Sends a release until it has a definite response or the library gives up, and tells the
     /// oracle about each copy. Returns whether it has a definite response.
     async fn release_by_name(&mut self, request: &Request) -> bool {
+        // The first copy is part of a pipeline that queues behind the crowd. Its retry does not.
+        let mut pipeline = self.env.has_crowd.then(|| request.behind(&["EXPIRE", BUSY_KEY, "600"]));
         loop {
             let mut copy = None;
             let record = |delivery| {
                 copy = Some(self.env.oracle().record_copy(&self.recipe.lock(), None, delivery));
             };
-            if let Ok(response) = self.connection.send_by_name(request, record).await {
-                self.env.oracle().record_answer(copy.expect("the request was sent"));
+            let attempt = pipeline.take().unwrap_or_else(|| request.clone());
+            if let Ok(response) = self.connection.send_by_name(&attempt, record).await {
+                let copy = copy.expect("the request was sent");
                 if response.is_decided() {
+                    self.env.oracle().record_answer(copy);
                     return true;
                 }
+                self.env.oracle().record_failure(copy, &response);
             }
             if self.recipe == Recipe::Spring && self.random.per_mille(GIVE_UP_PER_MILLE) {
                 return false;

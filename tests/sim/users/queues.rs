@@ -43,6 +43,8 @@ pub(super) async fn produce(mut connection: Connection, mut random: Random) {
 pub(super) async fn work(mut connection: Connection, mut random: Random) {
     let env = connection.env.clone();
     connection.set_token(env.wait_for_token().await);
+    // Any close would end the wait for a task.
+    connection.keep_open();
     let take = Request::redis(&["BLMOVE", PENDING, STARTED, "LEFT", "RIGHT", "1"]);
     let put_back = Request::redis(&["LMOVE", STARTED, PENDING, "LEFT", "RIGHT"]);
     while !env.is_stopping() {

@@ -7,10 +7,6 @@ use serde_json::{Value, json};
 use super::oracle::Hold;
 use super::wire::{Request, Response};
 
-/// The TTL that Redis clients choose, and the fixed one of lockgate.
-const REDIS_TTL_MS: u64 = 8_000;
-const LOCKGATE_TTL_MS: u64 = 10_000;
-
 const LOCKGATE_LOSSES: [&str; 2] = ["no existing lock lease found", "lock already leased"];
 
 pub(super) const COMPARE_AND_DELETE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
@@ -77,20 +73,24 @@ impl Recipe {
 
     pub(super) fn ttl_ms(self) -> Option<u64> {
         match self {
-            Self::RedisPy
-            | Self::Spring
-            | Self::CacheAdd
-            | Self::Pipeline
-            | Self::Redisson
-            | Self::Symfony => Some(REDIS_TTL_MS),
-            Self::Lockgate => Some(LOCKGATE_TTL_MS),
+            // These expire within a short run.
+            Self::RedisPy | Self::Redisson => Some(2_500),
+            Self::Symfony => Some(4_000),
+            Self::Spring | Self::CacheAdd | Self::Pipeline => Some(8_000),
+            // The protocol has no other TTL.
+            Self::Lockgate => Some(10_000),
             Self::Huey | Self::Terraform | Self::Tracker | Self::Curl => None,
         }
     }
 
+    /// Whether a node has to read the lock before it can acquire or release it.
+    pub(super) fn reads_before_writing(self) -> bool {
+        !matches!(self, Self::RedisPy | Self::CacheAdd | Self::Curl)
+    }
+
     /// Returns the request with which the holder `id` tries to acquire the lock.
     pub(super) fn acquire(self, id: &str) -> Request {
-        let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
+        let (lock, ttl) = (self.lock(), self.ttl_ms().unwrap_or(0).to_string());
         match self {
             Self::RedisPy | Self::CacheAdd | Self::Pipeline => {
                 Request::redis(&["SET", &lock, id, "NX", "PX", &ttl])
@@ -171,7 +171,7 @@ impl Recipe {
 
     /// Returns the renewal, if the library has one.
     pub(super) fn renew(self, handle: &str) -> Option<Request> {
-        let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
+        let (lock, ttl) = (self.lock(), self.ttl_ms()?.to_string());
         match self {
             Self::RedisPy => {
                 Some(Request::redis(&["EVAL", COMPARE_AND_EXPIRE, "1", &lock, handle, &ttl]))
@@ -286,6 +286,16 @@ impl Recipe {
             }
         })
     }
+}
+
+/// Whether the response is an error of lockgate, which reports those with the status 200.
+pub(super) fn is_lockgate_failure(request: &Request, response: &Response) -> bool {
+    let Request::Http { target, .. } = request else { return false };
+    if !target.contains(" /lockgate/") {
+        return false;
+    }
+    let error = response.text("/err");
+    !error.is_empty() && !LOCKGATE_LOSSES.contains(&error.as_str()) && error != "should wait"
 }
 
 /// Returns the name of a listed lock without the prefix of its protocol, if users work under it.

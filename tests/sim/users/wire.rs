@@ -16,17 +16,20 @@ pub(super) const UNDOCUMENTED_ERROR: u16 = 599;
 pub(super) enum Request {
     /// `target` has the method and the path, such as `GET /readyz`.
     Http { target: String, body: String },
-    /// A pipeline of commands. Only the last reply and the first error count.
+    /// A pipeline of commands.
     Redis(Vec<Vec<String>>),
 }
 
-/// A response. A Redis reply has the status of an HTTP response with the same meaning.
+/// A response. That of a Redis pipeline has the first error, or else the last value, and the status
+/// of an HTTP response with the same meaning.
 #[derive(Debug, Clone)]
 pub(super) struct Response {
     pub(super) status: u16,
     pub(super) body: String,
     /// The fencing token in the header `Oarlock-Token`.
     pub(super) token: Option<u64>,
+    /// Each Redis reply, with its status. The elements of an array are joined with commas.
+    pub(super) replies: Vec<(u16, String)>,
 }
 
 impl Response {
@@ -39,6 +42,15 @@ impl Response {
         // Only the native API states the outcome in the body.
         let outcome = self.json("/outcome");
         outcome == "unknown" || (outcome.is_null() && self.status == 504)
+    }
+
+    /// Whether the request has failed, and the response says that it had no effect. In a pipeline,
+    /// that is the last command.
+    pub(super) fn is_not_applied(&self) -> bool {
+        match self.replies.last() {
+            Some((status, _)) => !matches!(status, 200 | 504),
+            None => !self.is_success() && !self.is_unknown(),
+        }
     }
 
     /// Whether a retry would not change the result.
@@ -76,6 +88,14 @@ impl Request {
         Self::Redis(commands.iter().map(owned).collect())
     }
 
+    /// Returns a pipeline that has this command before the commands of the request.
+    pub(super) fn behind(&self, command: &[&str]) -> Self {
+        match (Self::redis(command), self) {
+            (Self::Redis(first), Self::Redis(rest)) => Self::Redis([&first[..], rest].concat()),
+            _ => self.clone(),
+        }
+    }
+
     pub(super) fn port(&self) -> u16 {
         match self {
             Self::Http { .. } => API_PORT,
@@ -89,6 +109,34 @@ impl Request {
         match self {
             Self::Http { target, .. } => target.starts_with("GET "),
             Self::Redis(commands) => commands.iter().all(|command| READS.contains(&&*command[0])),
+        }
+    }
+
+    /// Whether a node serves it with one read or one commit, whatever other clients do.
+    pub(super) fn is_plain(&self) -> bool {
+        const PLAIN: [&str; 4] = ["GET", "SET", "DEL", "DELEX"];
+        match self {
+            Self::Http { target, .. } => {
+                target.starts_with("POST /v1/locks/") || target.contains(" /v1/leases/")
+            }
+            // Options such as `GET` make a write depend on a read.
+            Self::Redis(commands) => match &commands[..] {
+                [command] if command.iter().skip(1).any(|word| word == "GET") => false,
+                [command] => PLAIN.contains(&&*command[0]),
+                _ => false,
+            },
+        }
+    }
+
+    pub(super) fn may_block(&self) -> bool {
+        matches!(self, Self::Redis(commands) if commands[0][0] == "BLMOVE")
+    }
+
+    /// Returns the number of commands.
+    pub(super) fn commands(&self) -> u64 {
+        match self {
+            Self::Http { .. } => 1,
+            Self::Redis(commands) => commands.len() as u64,
         }
     }
 
@@ -142,39 +190,60 @@ async fn read_http(socket: &mut BufReader<Socket>) -> io::Result<(Response, bool
             None => break,
         }
     }
-    Ok((Response { status, body: read_text(socket, length).await?, token }, stays_open))
+    let body = read_text(socket, length).await?;
+    Ok((Response { status, body, token, replies: Vec::new() }, stays_open))
 }
 
-/// Reads this many replies. An array counts as its last element.
-async fn read_redis(socket: &mut BufReader<Socket>, mut replies: usize) -> io::Result<Response> {
+async fn read_redis(socket: &mut BufReader<Socket>, count: usize) -> io::Result<Response> {
+    let mut replies = Vec::new();
+    let mut last_value = String::new();
+    for _ in 0..count {
+        match read_reply(socket).await? {
+            Ok(values) => {
+                last_value = values.last().cloned().unwrap_or_default();
+                replies.push((200, values.join(",")));
+            }
+            Err(error) => replies.push((status_of(&error), error)),
+        }
+    }
+
+    let first_error = replies.iter().find(|(status, _)| *status != 200).cloned();
+    let (status, body) = first_error.unwrap_or((200, last_value));
+    Ok(Response { status, body, token: None, replies })
+}
+
+/// Reads one reply, and returns its values or its first error. Nested arrays are flattened.
+async fn read_reply(socket: &mut BufReader<Socket>) -> io::Result<Result<Vec<String>, String>> {
     let mut error = None;
-    let mut body = String::new();
-    while replies > 0 {
-        replies -= 1;
+    let mut values = Vec::new();
+    let mut unread = 1;
+    while unread > 0 {
+        unread -= 1;
         let line = read_line(socket).await?;
         let (kind, rest) = line.split_at(1);
         match (kind, rest.parse::<usize>()) {
             ("-", _) => error = error.or(Some(rest.to_owned())),
-            ("*", Ok(count)) => replies += count,
+            ("*", Ok(count)) => unread += count,
             ("$", Ok(length)) => {
-                read_text(socket, length + 2).await?.trim_end().clone_into(&mut body);
+                values.push(read_text(socket, length + 2).await?.trim_end().to_owned());
             }
-            ("$" | "*", Err(_)) => "nil".clone_into(&mut body),
-            _ => rest.clone_into(&mut body),
+            ("$" | "*", Err(_)) => values.push("nil".to_owned()),
+            _ => values.push(rest.to_owned()),
         }
     }
+    Ok(error.map_or(Ok(values), Err))
+}
 
-    let Some(error) = error else { return Ok(Response { status: 200, body, token: None }) };
-    let status = match error.split(' ').next() {
+fn status_of(redis_error: &str) -> u16 {
+    match redis_error.split(' ').next() {
         Some("NOAUTH" | "WRONGPASS") => 401,
         Some("NOPERM") => 403,
         Some("LOADING") => 503,
-        _ if error.contains("quota") => 429,
-        _ if error.starts_with("ERR a value must be at most") => 413,
-        _ if error.starts_with("ERR the outcome is unknown") => 504,
+        _ if redis_error.contains("quota") => 429,
+        _ if redis_error.starts_with("ERR a value must be at most") => 413,
+        _ if redis_error.starts_with("ERR the outcome is unknown") => 504,
         _ => UNDOCUMENTED_ERROR,
-    };
-    Ok(Response { status, body: error, token: None })
+    }
 }
 
 async fn read_line(socket: &mut BufReader<Socket>) -> io::Result<String> {

@@ -1,5 +1,7 @@
 //! Clients that overwrite data with ever higher versions, and read it back.
 
+use std::fmt::Write as _;
+
 use serde_json::json;
 
 use super::connection::Connection;
@@ -11,6 +13,12 @@ use crate::random::Random;
 
 /// The range of the time between two requests.
 const PAUSE_MS: (u64, u64) = (100, 900);
+
+/// Probability, per mille, that a writer gives up a version that was not applied.
+const GIVE_UP_PER_MILLE: u64 = 500;
+
+/// The size of a large state, which is stored in two chunks after its compression.
+const LARGE_STATE_BYTES: usize = 140_000;
 
 /// A piece of data that has a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,9 +48,13 @@ impl Register {
         format!("/terraform/{name}")
     }
 
-    fn write(self, version: u64, lock_id: &str) -> Request {
+    fn is_state(self) -> bool {
+        matches!(self, Self::UnlockedState | Self::LockedState)
+    }
+
+    fn write(self, version: u64, lock_id: &str, has_large_values: bool) -> Request {
         let text = format!("version-{version}/");
-        let state = json!({"serial": version, "content": text});
+        let state = state_of(version, has_large_values && self.is_state());
         match self {
             Self::RedisKey => Request::redis(&["SET", "data", &text]),
             Self::UnlockedState => Request::http(format!("POST {}", self.state_path()), state),
@@ -87,6 +99,16 @@ impl Register {
     }
 }
 
+/// Returns Terraform's state with this serial. If large values are allowed, every second one is large.
+fn state_of(serial: u64, may_be_large: bool) -> String {
+    let mut content = format!("version-{serial}/");
+    let mut random = Random::new(serial);
+    while may_be_large && serial % 2 == 1 && content.len() < LARGE_STATE_BYTES {
+        let _infallible = write!(content, "{:016x}", random.next());
+    }
+    format!(r#"{{"serial":{serial},"content":"{content}"}}"#)
+}
+
 /// The only client that writes a register.
 pub(super) struct Writer {
     register: Register,
@@ -122,7 +144,7 @@ impl Writer {
     }
 }
 
-/// Writes a version until the result is known, and returns whether it was stored.
+/// Writes a version until the result is known or the client gives up, and returns whether it was stored.
 pub(super) async fn write_version(
     connection: &mut Connection,
     register: Register,
@@ -130,7 +152,7 @@ pub(super) async fn write_version(
     lock_id: &str,
 ) -> bool {
     let (env, name) = (connection.env.clone(), register.name());
-    let request = register.write(version, lock_id);
+    let request = register.write(version, lock_id, env.has_large_values);
     // A late write under a lock can undo only the writes under that lock, unless a late acquire
     // brings the lock back.
     let is_fenced =
@@ -158,8 +180,22 @@ pub(super) async fn write_version(
             if response.is_decided() {
                 return response.is_success();
             }
+            // A retry would hide a write that was applied although its response denies it.
+            if version > 0 && response.is_not_applied() && connection.draws(GIVE_UP_PER_MILLE) {
+                read_version(connection, register).await;
+                return false;
+            }
         }
         Connection::back_off().await;
+    }
+}
+
+/// Writes a state under a lock that has ended, which must fail.
+pub(super) async fn write_stale_state(connection: &mut Connection, lock_id: &str) {
+    let request = Register::LockedState.write(u64::from(u32::MAX), lock_id, false);
+    if connection.send(&request).await.is_ok_and(|response| response.is_success()) {
+        let why = format!("lost write: {lock_id} has replaced the state without its lock");
+        connection.env.oracle().report(why);
     }
 }
 
@@ -174,6 +210,10 @@ pub(super) async fn read_version(connection: &mut Connection, register: Register
     let version = version_in(&response).unwrap_or(0);
     if version > 0 {
         connection.env.coverage.reach(register.read_situation());
+    }
+    let expected_state = || state_of(version, connection.env.has_large_values);
+    if version > 0 && register.is_state() && response.body != expected_state() {
+        connection.env.oracle().report(format!("lost write: state {version} is incomplete"));
     }
     connection.env.oracle().check_read(&register.name(), version, sent_at);
     version

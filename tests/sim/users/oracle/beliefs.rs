@@ -41,6 +41,12 @@ impl UserOracle {
         };
         let belief = Belief { sent_at, until: 0, is_released_by_name: false, is_harmed: false };
         self.beliefs.insert(id, belief);
+        // A waiter learns of its grant without another commit.
+        self.check_duration(
+            sent_at.max(self.holds[id].started_at),
+            2,
+            &format_args!("{client}'s grant"),
+        );
         Some(id)
     }
 
@@ -94,8 +100,12 @@ impl UserOracle {
         }
 
         // The client's own release by name uses a copy up too.
-        let is_explained = matches!(reason, EndReason::Released | EndReason::Forced)
-            && self.by_name.explain_release(&hold.lock, belief.sent_at, ended_at);
+        let is_released = matches!(reason, EndReason::Released | EndReason::Forced);
+        let is_explained =
+            is_released && self.by_name.explain_release(&hold.lock, belief.sent_at, ended_at);
+        if is_released && !is_explained && !is_early {
+            return Err(format!("refusals: no release that may be applied has ended {hold:?}"));
+        }
         if is_early && !is_explained {
             let Belief { sent_at, until, .. } = belief;
             return Err(format!(

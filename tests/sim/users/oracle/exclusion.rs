@@ -64,7 +64,8 @@ impl UserOracle {
             if *other_id == id || other.lock != hold.lock {
                 continue;
             }
-            if (hold.grant.mode, other.grant.mode) == (Mode::Shared, Mode::Shared) {
+            // The checks of the log count the permits.
+            if hold.grant.mode != Mode::Exclusive && hold.grant.mode == other.grant.mode {
                 self.coverage.reach("two jobs that shared a lock");
             } else if !is_harmed(&id) && !is_harmed(other_id) {
                 self.report(format!("overlap: a client works under {hold:?} beside {other:?}"));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use oarlock_core::command::{NewTtl, Operation};
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, LockName, Payload, Token};
-use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome};
+use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, SessionInfo};
 use oarlock_core::time::LeaseTime;
 
 use crate::invariants::{Entry, KeyWrite, local_validity_ms};
@@ -22,6 +22,7 @@ pub(crate) struct Hold {
     /// The id of a poller, or else the owner.
     pub(crate) holder: String,
     pub(crate) grant: Grant,
+    pub(super) started_at: u64,
     /// The latest local deadline that the grant and its renewals justify.
     pub(super) valid_until: u64,
     pub(super) end: Option<(u64, EndReason)>,
@@ -46,6 +47,8 @@ pub(super) struct Holds {
     by_token: BTreeMap<Token, HoldId>,
     /// The lock and the owner of each waiter.
     waiters: Vec<(LockName, String)>,
+    /// The revision and the lock of each event that has started or ended a grant.
+    pub(super) changes: BTreeMap<u64, LockName>,
 }
 
 impl std::ops::Index<HoldId> for Holds {
@@ -60,6 +63,10 @@ impl Holds {
     /// Returns the latest hold that satisfies the condition.
     pub(super) fn find(&self, condition: impl Fn(&Hold) -> bool) -> Option<HoldId> {
         self.all.iter().rposition(condition).map(HoldId)
+    }
+
+    pub(super) fn of_lock<'a>(&'a self, lock: &'a str) -> impl Iterator<Item = &'a Hold> {
+        self.all.iter().filter(move |hold| hold.lock == lock)
     }
 
     /// Returns a lock that the owner holds or waits for.
@@ -81,12 +88,14 @@ impl Holds {
                     if *was_queued {
                         self.remove_waiter(&grant.name, grant.owner.as_str());
                     }
+                    self.changes.insert(event.revision.0, grant.name.clone());
                     self.granted(grant, entry, &mut changes);
                 }
                 EventKind::Ended { ended: LeaseEnd { token: None, name, .. }, owner, .. } => {
                     self.remove_waiter(name, owner.as_str());
                 }
                 EventKind::Ended { ended, .. } => {
+                    self.changes.insert(event.revision.0, ended.name.clone());
                     let id = ended.token.and_then(|token| self.by_token.get(&token));
                     let Some(id) = id.copied() else { continue };
                     self.all[id.0].end = Some((entry.at_ms, ended.end_reason));
@@ -99,6 +108,7 @@ impl Holds {
         for (at, _, outcome) in entry.operations() {
             match outcome {
                 Outcome::Renewed(grant) => self.extend(grant, at, entry.at_ms),
+                Outcome::SessionRenewed(session) => self.extend_session(session, at, entry.at_ms),
                 Outcome::Granted(grants) => {
                     grants.iter().for_each(|grant| self.extend(grant, at, entry.at_ms));
                 }
@@ -122,8 +132,10 @@ impl Holds {
         let Some(lock) = short_name(grant.name.as_str()) else { return };
         let poller = put_payload(entry, grant.lease_id).and_then(poller_in);
         let holder = poller.unwrap_or_else(|| grant.owner.as_str().to_owned());
-        let lock = lock.to_owned();
-        self.add(Hold { lock, holder, grant: grant.clone(), valid_until: 0, end: None }, changes);
+        let (lock, started_at) = (lock.to_owned(), entry.at_ms);
+        let hold =
+            Hold { lock, holder, grant: grant.clone(), started_at, valid_until: 0, end: None };
+        self.add(hold, changes);
         self.extend(grant, grant.granted_at, entry.at_ms);
     }
 
@@ -143,12 +155,21 @@ impl Holds {
         hold.valid_until = hold.valid_until.max(grant.deadline.map_or(u64::MAX, valid_until));
     }
 
+    fn extend_session(&mut self, session: &SessionInfo, at: LeaseTime, now: u64) {
+        let valid_until = now + local_validity_ms(session.deadline.ms_since(at));
+        for hold in &mut self.all {
+            if hold.grant.session_id == Some(session.session_id) && hold.end.is_none() {
+                hold.valid_until = hold.valid_until.max(valid_until);
+            }
+        }
+    }
+
     fn written(&mut self, write: &KeyWrite<'_>, now: u64, changes: &mut HoldChanges) {
         let Some(mut id) = self.by_token.get(&write.token).copied() else { return };
         if let Some(holder) = write.payload.and_then(poller_in)
             && holder != self[id].holder
         {
-            let successor = Hold { holder, ..self[id].clone() };
+            let successor = Hold { holder, started_at: now, ..self[id].clone() };
             self.all[id.0].end = Some((now, EndReason::Overwritten));
             changes.ended.push(id);
             id = self.add(successor, changes);

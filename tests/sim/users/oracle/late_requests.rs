@@ -7,6 +7,7 @@
 
 use super::UserOracle;
 use crate::net::Delivery;
+use crate::users::wire::Response;
 
 /// Time after a disconnect in which a forwarded request can still arrive at the leader. The leader
 /// rejects one that takes 50 ms longer than usual.
@@ -37,6 +38,8 @@ struct RequestCopy {
     delivery: Delivery,
     /// The time of its response, or `u64::MAX` if it can take effect after that response.
     answered_at: Option<u64>,
+    /// Whether its response says that it was not applied.
+    is_rejected: bool,
 }
 
 /// The index of a [`RequestCopy`].
@@ -50,7 +53,8 @@ impl RequestCopy {
     }
 
     fn may_cause(&self, effect: &CopyEffect) -> bool {
-        self.version == effect.version
+        !self.is_rejected
+            && self.version == effect.version
             && effect.targets.contains(&self.target)
             && self.sent_at <= effect.seen_at
             && self.is_harmless_from() > effect.victim_sent_at
@@ -87,21 +91,29 @@ impl RequestCopies {
     }
 
     /// Records an effect, and returns whether a copy is left for it.
+    fn explain(&mut self, effect: CopyEffect) -> bool {
+        let unexplained_before = self.unexplained_effects();
+        self.effects.push(effect);
+        self.unexplained_effects() == unexplained_before
+    }
+
+    /// Returns the number of effects for which no copy is left.
     ///
     /// The log does not show which copy has caused an effect. Each effect therefore takes the copy
     /// that becomes harmless first, which leaves the others for later effects. That time is known
-    /// only in hindsight, so the assignment starts over for each new effect.
-    fn explain(&mut self, effect: CopyEffect) -> bool {
+    /// only in hindsight, so the assignment starts over each time.
+    fn unexplained_effects(&self) -> usize {
         let mut unused: Vec<&RequestCopy> = self.copies.iter().collect();
         unused.sort_by_cached_key(|copy| copy.is_harmless_from());
 
-        self.effects.push(effect);
-        let mut is_explained = false;
+        let mut unexplained = 0;
         for effect in &self.effects {
-            let cause = unused.iter().position(|copy| copy.may_cause(effect));
-            is_explained = cause.map(|position| unused.remove(position)).is_some();
+            match unused.iter().position(|copy| copy.may_cause(effect)) {
+                Some(position) => drop(unused.remove(position)),
+                None => unexplained += 1,
+            }
         }
-        is_explained
+        unexplained
     }
 }
 
@@ -120,12 +132,29 @@ impl UserOracle {
             sent_at: self.now.ms(),
             delivery,
             answered_at: None,
+            is_rejected: false,
         });
         CopyId(self.by_name.copies.len() - 1)
     }
 
     pub(crate) fn record_answer(&mut self, copy: CopyId) {
         self.by_name.copies[copy.0].answered_at = Some(self.now.ms());
+    }
+
+    /// Records an error in response to a release. If it says "not applied", other copies have to
+    /// explain every grant that has ended (P9).
+    pub(crate) fn record_failure(&mut self, copy: CopyId, response: &Response) {
+        self.record_answer(copy);
+        if !response.is_not_applied() {
+            return;
+        }
+
+        let unexplained_before = self.by_name.unexplained_effects();
+        self.by_name.copies[copy.0].is_rejected = true;
+        if self.by_name.unexplained_effects() > unexplained_before {
+            let lock = &self.by_name.copies[copy.0].target;
+            self.report(format!("refusals: a release of {lock} was applied, but got {response:?}"));
+        }
     }
 
     /// Records that a node has reported an unknown outcome of a write, which can then still undo
@@ -147,6 +176,7 @@ mod tests {
             sent_at: 0,
             delivery: Delivery::default(),
             answered_at: None,
+            is_rejected: false,
         };
         let copies = std::iter::repeat_with(release).take(count).collect();
         RequestCopies { copies, effects: Vec::new() }

@@ -9,6 +9,8 @@
 //! | `effects` | A write is applied as often as its responses allow. |
 //! | `versions` | No earlier request undoes an acknowledged write. |
 //! | `availability` | A job that can reach a working quorum keeps its lock and its queue position. |
+//! | `reads` | A read or a watch shows the holders that the log has. |
+//! | `ordinary` | Without a fault, no request fails or takes a needless step. |
 //! | `runs` | The history shows no success for a job that did not run. |
 //! | `tasks` | No task disappears from a queue before it has run. |
 //! | `leftovers` | Nothing is held or queued for a client that has finished or gone. |
@@ -23,6 +25,8 @@ mod exclusion;
 mod holds;
 mod late_requests;
 mod leftovers;
+mod ordinary;
+mod reads;
 mod rejections;
 mod runs;
 mod tasks;
@@ -37,6 +41,7 @@ pub(super) use holds::{Hold, HoldId};
 use super::wire::{Request, Response, UNDOCUMENTED_ERROR};
 use crate::cluster::Cluster;
 use crate::fault_coverage::FaultCoverage;
+use crate::faults::ordinary::Conditions;
 use crate::invariants::Entry;
 use crate::oracle::Oracle;
 use crate::trace::{Now, Trace, lock};
@@ -47,6 +52,8 @@ pub(super) struct UserOracle {
     coverage: FaultCoverage,
     /// The oracle of the run, which keeps the first violation.
     run_oracle: Arc<Mutex<Oracle>>,
+    /// Set if the run has these conditions instead of faults.
+    ordinary: Option<Conditions>,
     holds: holds::Holds,
     beliefs: BTreeMap<HoldId, beliefs::Belief>,
     workers: exclusion::Workers,
@@ -70,8 +77,8 @@ pub(super) struct UserOracle {
 
 impl UserOracle {
     /// Creates an oracle that receives the log of the cluster.
-    pub(super) fn start(cluster: &Cluster) -> Arc<Mutex<Self>> {
-        let oracle = Arc::new(Mutex::new(Self::new(cluster)));
+    pub(super) fn start(cluster: &Cluster, ordinary: Option<Conditions>) -> Arc<Mutex<Self>> {
+        let oracle = Arc::new(Mutex::new(Self::new(cluster, ordinary)));
         let observer = Arc::downgrade(&oracle);
         lock(&cluster.common.oracle).observe_entries(Box::new(move |entry| {
             observer.upgrade().map_or(Ok(()), |oracle| lock(&oracle).applied(entry))
@@ -79,12 +86,13 @@ impl UserOracle {
         oracle
     }
 
-    fn new(cluster: &Cluster) -> Self {
+    fn new(cluster: &Cluster, ordinary: Option<Conditions>) -> Self {
         Self {
             now: cluster.now.clone(),
             trace: cluster.common.trace.clone(),
             coverage: cluster.common.coverage.clone(),
             run_oracle: Arc::clone(&cluster.common.oracle),
+            ordinary,
             holds: holds::Holds::default(),
             beliefs: BTreeMap::new(),
             workers: exclusion::Workers::default(),
@@ -121,7 +129,7 @@ impl UserOracle {
     }
 
     /// Adds a response to the trace, and checks that a client can interpret it.
-    pub(super) fn record_response(&mut self, request: &Request, response: &Response) {
+    pub(super) fn record_response(&mut self, request: &Request, response: &Response, sent_at: u64) {
         lock(&self.run_oracle).counts.answers += 1;
         let shown = || format!("{request:?} {response:?}");
         self.trace.note_as(
@@ -133,6 +141,7 @@ impl UserOracle {
         if response.status == UNDOCUMENTED_ERROR {
             self.report(format!("response: {response:?} is no documented reply to {request:?}"));
         }
+        self.check_response(request, response, sent_at);
         self.last_exchange = Some((request.clone(), response.clone()));
     }
 

@@ -1,0 +1,67 @@
+//! Under [ordinary conditions](crate::faults::ordinary), any error is needless, and so is a slow path
+//! (reported as `needless`). In other runs, these checks accept everything.
+
+use std::fmt::Display;
+
+use oarlock_core::outcome::EndReason;
+
+use super::UserOracle;
+use super::holds::HoldId;
+use crate::faults::ordinary::{Conditions, SETTLED_AT_MS};
+use crate::users::recipes::is_lockgate_failure;
+use crate::users::wire::{Request, Response};
+
+/// The most reads and commits in a row that any request needs. Terraform's write has that many.
+const STEPS_MAX: u64 = 4;
+
+impl UserOracle {
+    /// Returns the conditions, if a request that was sent at this time has met no others.
+    fn ordinary_since(&self, sent_at: u64) -> Option<Conditions> {
+        self.ordinary.filter(|_| sent_at >= SETTLED_AT_MS)
+    }
+
+    /// Checks the failure of a request or a lock that a client has relied on since `sent_at`.
+    pub(crate) fn check_error(&self, sent_at: u64, error: &dyn Display) {
+        if let Some(conditions) = self.ordinary_since(sent_at) {
+            self.report(format!("needless: since {sent_at} ms, with {conditions:?}: {error}"));
+        }
+    }
+
+    pub(super) fn check_response(&self, request: &Request, response: &Response, sent_at: u64) {
+        if !response.is_decided() || is_lockgate_failure(request, response) {
+            self.check_error(sent_at, &format_args!("{request:?} got {response:?}"));
+        }
+        // A blocking command waits for other clients.
+        if !request.may_block() {
+            let steps = if request.is_plain() { 1 } else { STEPS_MAX.max(request.commands()) };
+            self.check_duration(sent_at, steps, &format_args!("{request:?}"));
+        }
+    }
+
+    /// Checks the time of a request that needs this many reads or commits in a row. If the conditions
+    /// are unsteady, the leader rejects any number of attempts as late, and only the deadline applies.
+    pub(crate) fn check_duration(&self, sent_at: u64, steps: u64, request: &dyn Display) {
+        let Some(conditions) = self.ordinary_since(sent_at).filter(|it| it.is_steady()) else {
+            return;
+        };
+        self.coverage.reach("a request timed under ordinary conditions");
+        let (took_ms, limit_ms) = (self.now.ms() - sent_at, steps * conditions.write_ms_max());
+        if took_ms > limit_ms {
+            let error = format_args!("{request} took {took_ms} ms, and not at most {limit_ms}");
+            self.check_error(sent_at, &error);
+        }
+    }
+
+    /// Checks that a release has had its effect, although its client has not waited for the reply.
+    pub(crate) fn check_unread_release(&self, id: HoldId, sent_at: u64) {
+        let hold = &self.holds[id];
+        let has_ended = match hold.end {
+            Some((_, EndReason::Expired)) => hold.valid_until < self.now.ms(),
+            Some(_) => true,
+            None => false,
+        };
+        if !has_ended {
+            self.check_error(sent_at, &format_args!("its release has left {hold:?}"));
+        }
+    }
+}
