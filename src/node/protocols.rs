@@ -43,9 +43,9 @@ mod tests {
     use oarlock_protocols::net::protocol::{Peer, Protocol as _};
     use oarlock_protocols::net::slow_reader::WriteTimeoutMode;
     use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
-    use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
     use oarlock_service::identity::auth::credential::Quotas;
     use oarlock_service::identity::auth::permission::Permission;
+    use oarlock_service::pause_detector::Checkpoint;
     use oarlock_service::request::RequestContext;
     use oarlock_service::single_node;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};

@@ -11,7 +11,7 @@ use oarlock_core::ids::Token;
 use tokio::sync::Notify;
 
 use crate::access::caller::Caller;
-use crate::gateway::forwarding::pause_detector::Checkpoint;
+use crate::pause_detector::Checkpoint;
 use crate::rpc::messages::REQUEST_DEADLINE;
 
 /// The caller, deadline and cancellation that apply to the service calls of one client request.

@@ -166,7 +166,7 @@ fn is_own_address(host: &str, local_ip: Option<IpAddr>) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue};
-    use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
+    use oarlock_service::pause_detector::Checkpoint;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::task::AtomicWaker;
-use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, ProcessPauseDetector};
+use oarlock_service::pause_detector::{Checkpoint, ProcessPauseDetector};
 use tokio::task::coop::has_budget_remaining;
 
 /// Observes the reads of a connection, or the accepts of a listener.

@@ -26,7 +26,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, ProcessPauseDetector};
+use oarlock_service::pause_detector::{Checkpoint, ProcessPauseDetector};
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

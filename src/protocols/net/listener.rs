@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, wait_for_socket_poll};
+use oarlock_service::pause_detector::{Checkpoint, wait_for_socket_poll};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;

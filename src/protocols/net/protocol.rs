@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, OptionFuture};
 use oarlock_service::REQUEST_DEADLINE;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::forwarding::pause_detector::{Checkpoint, ProcessPauseDetector};
+use oarlock_service::pause_detector::{Checkpoint, ProcessPauseDetector};
 use oarlock_tls::crl::CertInvalid;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;

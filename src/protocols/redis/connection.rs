@@ -19,8 +19,8 @@ use bytes::Buf as _;
 use futures_util::future::BoxFuture;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::forwarding::pause_detector::ProcessPauseDetector;
 use oarlock_service::gateway::kv::OneOrMany;
+use oarlock_service::pause_detector::ProcessPauseDetector;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

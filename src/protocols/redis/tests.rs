@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
+use oarlock_service::pause_detector::Checkpoint;
 use oarlock_service::replicator::Leadership;
 use oarlock_service::single_node::{self, SingleNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};

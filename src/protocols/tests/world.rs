@@ -16,7 +16,7 @@ use oarlock_core::feature_level::LEVEL;
 use oarlock_core::ids::LockName;
 use oarlock_observe::metrics::Metrics;
 use oarlock_service::Service;
-use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
+use oarlock_service::pause_detector::Checkpoint;
 use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};

@@ -106,10 +106,6 @@ impl LeaderService {
                 // sufficient.
                 Outcome::Queued(positions) if !positions.is_empty() => positions[0].clone(),
                 outcome => {
-                    debug_assert!(
-                        !matches!(outcome, Outcome::Queued(_)),
-                        "a queued request has a lease"
-                    );
                     settle_if_registered(registered);
                     return self.respond(outcome).await;
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use oarlock_protocols::net::protocol::{CloseReason, Peer, Protocol as _};
 use oarlock_protocols::redis::Redis;
-use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
+use oarlock_service::pause_detector::Checkpoint;
 use oarlock_service::single_node;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 

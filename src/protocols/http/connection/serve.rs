@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::gateway::forwarding::pause_detector::ProcessPauseDetector;
+use oarlock_service::pause_detector::ProcessPauseDetector;
 
 use super::fast_path::{FastPath, NextMode, send};
 use super::{http2_path, hyper_path, multiplexed};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
 use oarlock_service::identity::auth::credential::Quotas;
+use oarlock_service::pause_detector::Checkpoint;
 use serde_json::Value;
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};

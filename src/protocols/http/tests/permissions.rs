@@ -1,7 +1,7 @@
 //! Authentication, permissions and quotas on every route, and the effect of a revoked or expired
 //! token on requests in progress.
 
-use oarlock_service::gateway::forwarding::pause_detector::Checkpoint;
+use oarlock_service::pause_detector::Checkpoint;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

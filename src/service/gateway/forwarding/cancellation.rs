@@ -13,7 +13,7 @@ use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{Outcome, TxnOpResult};
 use tokio::time::Instant;
 
-use crate::gateway::forwarding::pause_detector::{ProcessPauseDetector, wait_for_socket_poll};
+use crate::pause_detector::{ProcessPauseDetector, wait_for_socket_poll};
 use crate::request::{Cancellation, RequestContext};
 use crate::rpc::command_info::{CommandInfo, acquires_lock};
 use crate::rpc::disconnect_policy::DisconnectPolicy;

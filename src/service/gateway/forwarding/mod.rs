@@ -23,7 +23,6 @@
 pub mod batching;
 pub(crate) mod cancellation;
 mod closed_clients;
-pub mod pause_detector;
 
 use std::time::Duration;
 
