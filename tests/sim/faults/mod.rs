@@ -209,6 +209,7 @@ const USER_KINDS: &[(&str, Kind)] = &[
     ("dns", client_network::dns),
     ("wall clock", wall_clocks::plan),
     ("pause", pauses::plan),
+    ("hiccups", pauses::hiccups),
     ("one-way", partitions::one_way),
     ("planned stop", restarts::plan),
 ];

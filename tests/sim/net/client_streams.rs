@@ -11,7 +11,7 @@ use crate::trace::lock;
 const NODE_TIMEOUT_MS: u64 = 10_000;
 const CLIENT_TIMEOUT_MS: u64 = 20_000;
 
-/// The limits in "Late requests" of `docs/operations/failure-modes.md`. A node takes a close for a
+/// The limits in "Late requests" of `docs/internals/protocols.md`. A node takes a close for a
 /// half-close if it comes within 75 ms of the request. The node may not notice a pause of up to
 /// 250 ms, so those 75 ms start again at the end of such a pause.
 const HALF_CLOSE_MS: u64 = 75;

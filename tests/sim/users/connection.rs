@@ -191,9 +191,7 @@ impl Connection {
         }
 
         let sent_at = self.env.now.ms();
-        // Just after a stall, a node cannot tell a half-close from a client that has gone.
-        let half_closes = self.random.per_mille(self.half_close_per_mille)
-            && !self.env.ordinary.is_some_and(|conditions| conditions.may_meet_stall(sent_at));
+        let half_closes = self.random.per_mille(self.half_close_per_mille);
         let Ok((response, stays_open)) = self.exchange(&mut open, request, half_closes).await
         else {
             self.env.oracle().check_error(sent_at, &format_args!("no response to {request:?}"));
@@ -203,7 +201,12 @@ impl Connection {
             }
             return Err(SendError::Unknown);
         };
-        self.env.oracle().record_response(request, &response, sent_at);
+        self.env.oracle().record_response(request, &response);
+        // After a stall, a node cannot tell a half-close from a client that has gone.
+        let meets_stall = self.env.ordinary.is_some_and(|it| it.may_meet_stall(sent_at));
+        if !(half_closes && meets_stall) {
+            self.env.oracle().check_response(request, &response, sent_at);
+        }
         if stays_open && !half_closes && !self.random.per_mille(self.close_per_mille) {
             self.open = Some(open);
         }

@@ -1,4 +1,4 @@
-//! The limits that `docs/operations/failure-modes.md` states for requests that have only a name.
+//! The limits that `docs/internals/protocols.md` states for requests that have only a name.
 //!
 //! Such a request acts on whatever has that name until its client gets a response, or until the
 //! node can see that the client has disconnected. It may therefore harm a grant or a write that was

@@ -129,7 +129,7 @@ impl UserOracle {
     }
 
     /// Adds a response to the trace, and checks that a client can interpret it.
-    pub(super) fn record_response(&mut self, request: &Request, response: &Response, sent_at: u64) {
+    pub(super) fn record_response(&mut self, request: &Request, response: &Response) {
         lock(&self.run_oracle).counts.answers += 1;
         let shown = || format!("{request:?} {response:?}");
         self.trace.note_as(
@@ -141,7 +141,6 @@ impl UserOracle {
         if response.status == UNDOCUMENTED_ERROR {
             self.report(format!("response: {response:?} is no documented reply to {request:?}"));
         }
-        self.check_response(request, response, sent_at);
         self.last_exchange = Some((request.clone(), response.clone()));
     }
 

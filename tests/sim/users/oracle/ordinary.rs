@@ -27,7 +27,7 @@ impl UserOracle {
         }
     }
 
-    pub(super) fn check_response(&self, request: &Request, response: &Response, sent_at: u64) {
+    pub(crate) fn check_response(&self, request: &Request, response: &Response, sent_at: u64) {
         if !response.is_decided() || is_lockgate_failure(request, response) {
             self.check_error(sent_at, &format_args!("{request:?} got {response:?}"));
         }
