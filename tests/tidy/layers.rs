@@ -36,6 +36,7 @@ const TIMERS: &[&str] = &[
     "src/service/single_node.rs",
     "src/service/identity/accounts/",
     "src/service/gateway/",
+    "src/service/pause_detector.rs",
     "src/service/access/cluster_clock.rs",
     "src/protocols/net/",
     "src/protocols/redis/connection.rs",
