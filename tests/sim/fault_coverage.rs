@@ -118,6 +118,7 @@ pub(crate) const REACHED: &[&str] = &[
     "the holders of a lock read",
     "an event watched by the Rust client",
     "a job that handed its lock over",
+    "a force release by the Rust client",
 ];
 
 #[derive(Default)]

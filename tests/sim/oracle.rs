@@ -15,7 +15,7 @@ use oarlock_storage::codec;
 use oarlock_storage::state_machine::MachineHandle;
 use oarlock_storage::types::Vote;
 
-use crate::fault_coverage::FaultCoverage;
+use crate::fault_coverage::{FaultCoverage, REACHED};
 use crate::faults::upgrades::PINNED_LEVEL;
 use crate::invariants::{self, ClientResponse, Entry, Invariant, Observation, Seen};
 use crate::log_oracle::LogOracle;
@@ -62,6 +62,8 @@ pub(crate) struct Oracle {
     stable_ms: u64,
     /// The time of the latest fault or leader change. It is the current time while a fault lasts.
     pub(crate) calm_since: u64,
+    /// Since when no quorum has been running and connected, if that is the case now.
+    pub(crate) outage_since: Option<u64>,
     /// Number of waiters after the newest entry.
     pub(crate) waiters: u64,
     /// The simulated time of the next lease, wait or lock-delay deadline, if the lease clock keeps
@@ -86,6 +88,7 @@ impl Oracle {
             violation: None,
             stable_ms: 0,
             calm_since: 0,
+            outage_since: None,
             waiters: 0,
             due_at_ms: None,
             counts: Counts::default(),
@@ -184,7 +187,11 @@ impl Oracle {
 
     fn check_log(&mut self, index: u64, entry: &Entry<'_>) {
         match self.log_checks.check_entry(entry.commands, entry.events, entry.outcomes) {
-            Ok(reached) => reached.into_iter().for_each(|situation| self.coverage.reach(situation)),
+            // The random runs of the state machine cover the other situations.
+            Ok(reached) => {
+                let listed = reached.into_iter().filter(|situation| REACHED.contains(situation));
+                listed.for_each(|situation| self.coverage.reach(situation));
+            }
             Err(why) => self.report_violation(format!("{why}, in entry {index}")),
         }
         if let Some(Err(why)) = self.entry_observer.as_ref().map(|observer| observer(entry)) {
@@ -250,9 +257,18 @@ impl Oracle {
         match &response.what {
             Observation::Unknown(_) => self.counts.unknown += 1,
             Observation::Granted { repeats: true, .. } => self.counts.repeats += 1,
+            Observation::Look(_) | Observation::Fence { .. } => self.check_quorum(response.sent_at),
             _ => {}
         }
         self.check_all(|invariant| invariant.on_response(response));
+    }
+
+    /// Checks that a quorum could confirm a read that was sent at `sent_at`, and has succeeded (P6).
+    /// Otherwise it is stale as soon as another node can write.
+    pub(crate) fn check_quorum(&mut self, sent_at: u64) {
+        if self.outage_since.is_some_and(|since| since < sent_at) {
+            self.report_violation(format!("reads: a read since {sent_at} ms needed no quorum"));
+        }
     }
 
     /// Called when no quorum was available in this interval. The lease clock counts little of that

@@ -18,6 +18,9 @@ pub(super) struct Habits {
     pub(super) deployment_per_mille: u64,
     /// The longest time between two actions of a named holder.
     pub(super) pause_ms_max: u64,
+    /// Whether there is only one anonymous client, and the log is often idle. In a busy cluster, the
+    /// next request does the work of any task that has missed its wake-up.
+    pub(super) is_sparse: bool,
 }
 
 impl Habits {
@@ -29,6 +32,7 @@ impl Habits {
             multi_lock_per_mille: *random.pick(&[150, 600]),
             deployment_per_mille: *random.pick(&[400, 400, 850]),
             pause_ms_max: *random.pick(&[150, 600]),
+            is_sparse: random.per_mille(200),
         }
     }
 }

@@ -70,8 +70,11 @@ impl ServiceClients {
         let habits = Habits::draw(&mut random);
         let runtime = runtime(&mut random);
         let stop: Arc<AtomicBool> = Arc::default();
-        let client_count = JOBS + random.within(6, 20);
-        let kinds = breadth.choose(&mut random, &ClientKind::ALL);
+        let (client_count, kinds) = if habits.is_sparse && breadth == Breadth::Narrow {
+            (JOBS + 1, vec![ClientKind::Anonymous])
+        } else {
+            (JOBS + random.within(6, 20), breadth.choose(&mut random, &ClientKind::ALL))
+        };
         let option_rates = OptionRates::draw(&mut random);
         let mut client = |id| Client {
             id,

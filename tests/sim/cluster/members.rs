@@ -100,6 +100,7 @@ impl Roster {
             Step::Transfer { to } | Step::Replay { to } => *to = other(*to)?,
             Step::LinkQuality(_)
             | Step::BlockDialsToLeader
+            | Step::PauseFollowers
             | Step::PeerLatency { .. }
             | Step::Dns(_)
             | Step::WallClock { .. }

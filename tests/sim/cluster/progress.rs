@@ -93,6 +93,8 @@ impl Cluster {
         }
         let mut running = self.nodes.iter().filter_map(|(id, node)| Some((id, node.running()?)));
         let Some((id, leader)) = running.find(|(_, process)| process.serves()) else {
+            // The same node may be elected again.
+            self.stable_since = now;
             return;
         };
         if self.leader != Some(*id) {
@@ -155,6 +157,7 @@ impl Cluster {
         let (waiter, expiry) = {
             let mut oracle = lock(&self.common.oracle);
             oracle.calm_since = self.stable_since;
+            oracle.outage_since = self.outage_since;
             if oracle.due_at_ms == Some(now + 1) {
                 self.stepping_node = self.leader;
             }

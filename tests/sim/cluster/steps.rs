@@ -1,5 +1,7 @@
 //! Applies the steps of the fault plan to nodes and network.
 
+use std::ops::Range;
+
 use oarlock_storage::types::Vote;
 
 use super::recovery::RecoveryCheck;
@@ -29,7 +31,7 @@ impl Cluster {
             Step::Cut(links) => self.common.net.block(links, fault),
             Step::BlockDials(links) => self.common.net.block_dials(links, fault),
             Step::BlockDialsToLeader => self.block_dials_to_leader(fault),
-            Step::Reset { node, spares_clients } => self.reset(*node, *spares_clients, fault),
+            Step::Reset { node, hosts } => self.reset(*node, hosts, fault),
             Step::PeerLatency { delay_ms } => self.common.net.set_peer_latency(*delay_ms, fault),
             Step::Heal(links) => self.common.net.unblock(links),
             Step::LinkQuality(link_quality) => {
@@ -56,6 +58,7 @@ impl Cluster {
             Step::CrashNextVoter { away_ms } => self.voter_crash = Some((fault, *away_ms)),
             Step::Replay { to } => self.common.net.replay(*to, fault),
             Step::Pause { node } => self.pause(*node, fault),
+            Step::PauseFollowers => self.pause_followers(fault),
             Step::Resume { node } => self.resume(*node),
             Step::DiskPace { node, sync_ms } => {
                 self.nodes.entry(*node).and_modify(|node| {
@@ -96,12 +99,8 @@ impl Cluster {
         self.common.net.block_dials(&links, fault);
     }
 
-    fn reset(&mut self, id: u64, spares_clients: bool, fault: FaultId) {
-        if spares_clients {
-            self.common.net.disconnect_peers(id);
-        } else {
-            self.common.net.disconnect(id);
-        }
+    fn reset(&mut self, id: u64, hosts: &Range<u64>, fault: FaultId) {
+        self.common.net.disconnect_from(id, hosts);
         self.stable.ends();
         self.common.coverage.mark_triggered(fault);
     }
@@ -122,6 +121,14 @@ impl Cluster {
             && node.paused_at.is_none()
         {
             (node.paused_at, node.pause_of) = (Some(self.now.ms()), fault);
+        }
+    }
+
+    fn pause_followers(&mut self, fault: FaultId) {
+        for member in self.common.members.clone() {
+            if Some(member) != self.leader {
+                self.pause(member, fault);
+            }
         }
     }
 

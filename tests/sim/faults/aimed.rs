@@ -49,7 +49,7 @@ enum Obstacle {
     ResponsesStall,
     /// The links back to the clients stall.
     RepliesStall,
-    /// All connections of the receiver are reset.
+    /// The connections of the receiver to its peers or to its clients are reset.
     ConnectionsReset,
     ReceiverLosesPower,
     LeaderLosesPower,
@@ -89,10 +89,10 @@ impl AimedFaults {
         nodes: &[u64],
         coverage: &FaultCoverage,
     ) -> Self {
-        let obstacles = if random.per_mille(500) {
-            random.some_of(&Obstacle::DELAYS)
-        } else {
-            random.some_of(&Obstacle::LOSSES)
+        let obstacles = match random.within(0, 10) {
+            0..4 => random.some_of(&Obstacle::DELAYS),
+            4..7 => random.some_of(&Obstacle::LOSSES),
+            _ => vec![Obstacle::ConnectionsReset],
         };
         let (nodes, coverage) = (nodes.to_vec(), coverage.clone());
         Self { target, random, nodes, coverage, obstacles, next_at: 0 }
@@ -111,6 +111,7 @@ impl AimedFaults {
         let at = if is_immediate { now } else { now + random.within(1, DELAY_MS_MAX) };
         let away_ms_max = *random.pick(&[1_500, 3_000, 7_000]);
         let mut away_ms = random.within(100, away_ms_max);
+        let mut interval_ms = random.within(INTERVAL_MS.0, INTERVAL_MS.1);
 
         let peers: Vec<u64> = self.nodes.iter().copied().filter(|node| *node != receiver).collect();
         let pause = |node| (PAUSE, Step::Pause { node }, Some(Step::Resume { node }));
@@ -123,8 +124,10 @@ impl AimedFaults {
             Obstacle::ResponsesStall => cut(peers.iter().map(|peer| (*peer, receiver)).collect()),
             Obstacle::RepliesStall => cut(CLIENT_HOSTS.map(|client| (receiver, client)).collect()),
             Obstacle::ConnectionsReset => {
-                away_ms = 0;
-                (RESET, Step::Reset { node: receiver, spares_clients: random.per_mille(600) }, None)
+                // The cluster recovers at once, so that one run can lose many responses.
+                (away_ms, interval_ms) = (0, interval_ms / 10);
+                let hosts = random.pick(&[0..CLIENT_HOSTS.start, CLIENT_HOSTS]).clone();
+                (RESET, Step::Reset { node: receiver, hosts }, None)
             }
             Obstacle::ReceiverLosesPower => {
                 (CRASH, Step::Crash { node: receiver, survival, away_ms }, None)
@@ -139,7 +142,7 @@ impl AimedFaults {
             }
         };
 
-        self.next_at = at + away_ms + random.within(INTERVAL_MS.0, INTERVAL_MS.1);
+        self.next_at = at + away_ms + interval_ms;
         let mut steps = vec![(at, start)];
         steps.extend(end.map(|end| (at + away_ms, end)));
         Some((self.coverage.plan(kind), steps))

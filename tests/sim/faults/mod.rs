@@ -30,6 +30,7 @@ mod votes;
 mod wall_clocks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use self::aimed::AimedFaults;
 pub(crate) use self::aimed::Target;
@@ -50,10 +51,10 @@ pub(crate) enum Step {
     /// Blocks the streams that the other members open to the leader.
     BlockDialsToLeader,
     Heal(Vec<(u64, u64)>),
-    /// Resets the streams of a node.
+    /// Resets the streams between a node and these hosts.
     Reset {
         node: u64,
-        spares_clients: bool,
+        hosts: Range<u64>,
     },
     LinkQuality(LinkQuality),
     /// Adds a delay from this range to each packet between two nodes.
@@ -104,6 +105,8 @@ pub(crate) enum Step {
     Pause {
         node: u64,
     },
+    /// Pauses all members but the leader.
+    PauseFollowers,
     Resume {
         node: u64,
     },
@@ -179,6 +182,7 @@ const KINDS: &[(&str, Kind)] = &[
     ("partition", partitions::minority),
     ("one-way", partitions::one_way),
     ("ring", partitions::ring),
+    ("quorum loss", partitions::quorum_loss),
     ("link", links::plan),
     ("kill", crashes::kill),
     ("power", crashes::power),
@@ -210,6 +214,7 @@ const USER_KINDS: &[(&str, Kind)] = &[
     ("wall clock", wall_clocks::plan),
     ("pause", pauses::plan),
     ("hiccups", pauses::hiccups),
+    ("quorum loss", partitions::quorum_loss),
     ("one-way", partitions::one_way),
     ("planned stop", restarts::plan),
 ];
@@ -313,7 +318,7 @@ pub(crate) fn plan(
         Breadth::Narrow => vec![*random.pick(USER_KINDS)],
     };
     // Leaves time to elect a first leader.
-    let mut at = random.within(1_500, 4_000);
+    let mut at = random.within(1_000, 2_500);
     while at + 1_000 < upto_ms {
         if random.per_mille(QUIET_PER_MILLE) {
             let until = at + random.within(QUIET_MS.0, QUIET_MS.1);

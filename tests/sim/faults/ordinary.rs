@@ -11,7 +11,7 @@ use crate::random::Random;
 pub(super) const KIND: &str = "ordinary";
 
 /// The conditions start when the cluster has formed and has opened all its connections.
-const START_MS: u64 = 1_500;
+pub(crate) const START_MS: u64 = 1_500;
 
 /// The time by which the nodes have measured the new latency of their links.
 pub(crate) const SETTLED_AT_MS: u64 = 4_000;

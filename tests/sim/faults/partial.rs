@@ -15,6 +15,9 @@ pub(crate) const KIND: &str = "partial";
 /// renewal.
 pub(crate) const DURATION_MS: u64 = 24_000;
 
+/// The longest loss of the quorum, which is no longer than a failover.
+const SHORT_OUTAGE_MS_MAX: u64 = 3_000;
+
 /// The time between the restarts of two nodes, in which the first becomes ready again.
 const RESTART_INTERVAL_MS: u64 = 4_500;
 
@@ -24,7 +27,7 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<Timed
     let others: Vec<u64> = nodes.iter().copied().filter(|other| *other != node).collect();
     let clients: Vec<u64> = CLIENT_HOSTS.collect();
 
-    let step = match random.within(0, 11) {
+    let step = match random.within(0, 13) {
         0 => Step::Cut(random_links(random, node, &others)),
         1 | 2 => Step::BlockDials(random_links(random, node, &others)),
         3 => Step::BlockDials(random_links(random, node, &[others, clients].concat())),
@@ -39,6 +42,11 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<Timed
             let delay_ms = random.within(20, 120);
             let distant_nodes = random.some_of(nodes).into_iter();
             return distant_nodes.map(|node| (0, Step::Distance { node, delay_ms })).collect();
+        }
+        9 | 10 => {
+            let until = random.within(1_200, SHORT_OUTAGE_MS_MAX);
+            let resumes = nodes.iter().map(|&node| (until, Step::Resume { node }));
+            return [(0, Step::PauseFollowers)].into_iter().chain(resumes).collect();
         }
         _ => return rolling_restart(random, nodes),
     };

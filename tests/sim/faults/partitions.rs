@@ -1,5 +1,5 @@
 //! Partitions: a minority is cut off, one node is cut in one direction or by a firewall rule, or
-//! only a ring of links remains.
+//! only a ring of links remains, or no quorum.
 
 use super::{Step, TimedStep, pick_minority};
 use crate::random::Random;
@@ -52,4 +52,19 @@ pub(super) fn ring(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep
         }
     }
     cut(random, at, links)
+}
+
+/// Leaves no quorum for a while, without a restart. The leader may keep its term.
+pub(super) fn quorum_loss(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
+    let duration_ms_max = *random.pick(&[2_000, 5_000, 13_000]);
+    let until = at + random.within(1_100, duration_ms_max);
+    if random.per_mille(400) {
+        let links: Vec<_> =
+            nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b))).collect();
+        return vec![(at, Step::Cut(links.clone())), (until, Step::Heal(links))];
+    }
+
+    let mut steps = vec![(at, Step::PauseFollowers)];
+    steps.extend(nodes.iter().map(|&node| (until, Step::Resume { node })));
+    steps
 }

@@ -62,6 +62,15 @@ impl Invariant for Expiry {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        // A lease clock that counts too much does harm only if a lease is about to expire.
+        let lease_ms = entry.commands.last().map_or(0, |(at, _)| at.0 / 1_000);
+        let counted = self.counted(0, entry.at_ms);
+        if lease_ms * 99 / 100 > counted + SLACK_MS {
+            return Err(format!(
+                "the lease clock shows {lease_ms} ms after {counted} ms with a quorum"
+            ));
+        }
+
         self.ended.extend(entry.ends().map(|ended| ended.lease_id));
         for ended in entry.expiries() {
             let session = self.of_session.get(&ended.lease_id);

@@ -2,7 +2,8 @@
 //!
 //! The period is shortened to 3 s only if the client has closed its connection, so a waiter has its
 //! whole period in a failover. From level 8 on, a grant does not restart the period. Without a
-//! fault, a waiter whose client stays connected is never detached.
+//! fault, a waiter whose client stays connected is never detached. After a fault, it is
+//! attached again.
 //!
 //! This tracks the requests for one lock with a TTL and without a named holder. Other leases can
 //! share a grant, and then end without an event.
@@ -24,6 +25,9 @@ const AFTER_CLOSE_MS: u64 = 3_000;
 /// The time after a fault in which a delayed attempt of a request can still arrive.
 const SETTLE_MS: u64 = 2_000;
 
+/// The time after a fault in which the gateway of a waiter reaches the leader again.
+const ATTACH_MS: u64 = 1_500;
+
 /// One `Advance` ends a limited number of leases. An entry with this many events may have reached
 /// that limit.
 const BUSY_EVENT_COUNT: usize = 32;
@@ -38,6 +42,8 @@ struct Waiter {
     /// Set while the waiter is detached.
     grace_until: Option<LeaseTime>,
     is_in_failover: bool,
+    /// The time of the first entry that left it detached.
+    detached_at_ms: Option<u64>,
 }
 
 impl Waiter {
@@ -107,13 +113,14 @@ impl Grace {
             grace_ms: acquire.grace.ms(),
             grace_until: None,
             is_in_failover: false,
+            detached_at_ms: None,
         });
         self.attached(lease_id);
     }
 
     fn attached(&mut self, lease_id: LeaseId) {
         let Some(waiter) = self.waiters.get_mut(&lease_id) else { return };
-        waiter.grace_until = None;
+        (waiter.grace_until, waiter.detached_at_ms) = (None, None);
         if std::mem::take(&mut waiter.is_in_failover) {
             self.coverage.reach("a waiter that kept its position in a failover");
         }
@@ -146,6 +153,19 @@ impl Grace {
             self.coverage.reach("a grace period shortened by a closed connection");
         }
         waiter.detach(now, AFTER_CLOSE_MS);
+        Ok(())
+    }
+
+    /// Checks that no connected waiter has stayed detached in a healthy cluster.
+    fn check_attached(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        for waiter in self.waiters.values_mut().filter(|waiter| waiter.grace_until.is_some()) {
+            let detached_at_ms = *waiter.detached_at_ms.get_or_insert(entry.at_ms);
+            let is_connected =
+                waiter.label.as_ref().is_some_and(|label| !self.disconnected.contains(label));
+            if is_connected && detached_at_ms.max(entry.calm_since) + ATTACH_MS < entry.at_ms {
+                return Err(format!("{waiter:?} is connected, but has not been attached again"));
+            }
+        }
         Ok(())
     }
 
@@ -194,6 +214,8 @@ impl Invariant for Grace {
                 _ => {}
             }
         }
+
+        self.check_attached(entry)?;
 
         if let Some(now) = advanced_to
             && entry.events.len() < BUSY_EVENT_COUNT

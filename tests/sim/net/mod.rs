@@ -195,17 +195,15 @@ impl Net {
 
     /// Resets all streams of a node, and drops their packets.
     pub(crate) fn disconnect(&self, node: u64) {
-        let mut state = lock(&self.state);
-        for id in state.pipes_of(node) {
-            state.break_pipe(id);
-        }
+        self.disconnect_from(node, &(0..u64::MAX));
     }
 
-    /// Resets the streams between a node and its peers.
-    pub(crate) fn disconnect_peers(&self, node: u64) {
+    /// Resets the streams between a node and these hosts.
+    pub(crate) fn disconnect_from(&self, node: u64, hosts: &Range<u64>) {
         let mut state = lock(&self.state);
         for id in state.pipes_of(node) {
-            if state.pipes[&id].is_between_peers() {
+            let Pipe { from, to, .. } = state.pipes[&id];
+            if hosts.contains(if from == node { &to } else { &from }) {
                 state.break_pipe(id);
             }
         }

@@ -81,10 +81,6 @@ impl Pipe {
         CLIENT_HOSTS.contains(&self.from)
     }
 
-    pub(super) fn is_between_peers(&self) -> bool {
-        self.port == PEER_PORT
-    }
-
     pub(super) fn has_unread_write_by_name(&self) -> bool {
         !self.arrived.is_empty() && self.delivery.is_write_by_name()
     }

@@ -7,6 +7,7 @@ use super::jobs::{HELD_LOCK, SCHEDULED_LOCK};
 use super::recipes::Recipe;
 use super::wire::{Request, Response};
 use super::{UserEnv, jwt, queues, sleep_ms};
+use crate::faults::ordinary;
 use crate::node::admin_token;
 use crate::random::Random;
 
@@ -29,6 +30,11 @@ impl Admin {
     }
 
     pub(super) async fn run(mut self) {
+        // A wait that starts earlier would stay on a connection that a flapping link interrupts.
+        if self.env.ordinary.is_some() {
+            sleep_ms(ordinary::START_MS).await;
+        }
+
         // A retry finds that its first copy holds the lock.
         let body = json!({"owner": "admin", "ttl_ms": null});
         let hold = Request::http(format!("POST /v1/locks/{HELD_LOCK}"), body);

@@ -54,12 +54,16 @@ impl Balancer {
     pub(super) async fn connect(&self, port: u16) -> Option<(Socket, CancellationToken)> {
         for _ in 0..CONNECT_ATTEMPTS {
             let (node, marked_down) = self.next_backend()?;
-            let connecting = self.env.net.connect(self.host, node, port);
-            if let Ok(Ok(socket)) = timeout(INTERVAL, connecting).await {
+            if let Some(socket) = self.connect_to(node, port).await {
                 return Some((socket, marked_down));
             }
         }
         None
+    }
+
+    /// Connects to this node, whether it is up or not.
+    pub(super) async fn connect_to(&self, node: u64, port: u16) -> Option<Socket> {
+        timeout(INTERVAL, self.env.net.connect(self.host, node, port)).await.ok()?.ok()
     }
 
     fn next_backend(&self) -> Option<(u64, CancellationToken)> {

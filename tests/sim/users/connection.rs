@@ -23,6 +23,9 @@ const BACKOFF_MS: u64 = 150;
 /// Probability, per mille, that a client that gives up a request resets its connection.
 const RESET_PER_MILLE: u64 = 300;
 
+/// Probability, per mille, that a client does not use the load balancer.
+const DIRECT_PER_MILLE: u64 = 300;
+
 /// A node that cannot catch up within 1.5 s lists credentials from its own state.
 const CURRENT_LIST_MS_MAX: u64 = 1_400;
 
@@ -34,6 +37,9 @@ pub(super) struct Connection {
     close_per_mille: u64,
     /// The probability, per mille, that it closes its sending side after a request, as `nc -N` does.
     half_close_per_mille: u64,
+    /// Whether the client connects to a random node itself. No health check then closes its connection
+    /// to a node without a quorum, so it sees the errors at the end of a request's deadline.
+    is_direct: bool,
     random: Random,
     token: String,
     open: Option<OpenConnection>,
@@ -71,6 +77,7 @@ impl Connection {
             timeout: Duration::from_millis(*random.pick(&env.timeouts_ms)),
             close_per_mille: *random.pick(&[0, 200, 1_000]),
             half_close_per_mille: *random.pick(&[0, 0, 200, 700]),
+            is_direct: random.per_mille(DIRECT_PER_MILLE),
             random: random.fork(),
             token: String::new(),
             open: None,
@@ -93,6 +100,10 @@ impl Connection {
     pub(super) fn keep_open(&mut self) {
         self.close_per_mille = 0;
         self.half_close_per_mille = 0;
+    }
+
+    pub(super) fn use_balancer(&mut self) {
+        self.is_direct = false;
     }
 
     /// Returns true with a probability of `rate` per mille.
@@ -258,7 +269,12 @@ impl Connection {
             return Some(open);
         }
 
-        let (socket, marked_down) = self.balancer.connect(port).await?;
+        let (socket, marked_down) = if self.is_direct {
+            let node = *self.random.pick(&self.env.nodes);
+            (self.balancer.connect_to(node, port).await?, CancellationToken::new())
+        } else {
+            self.balancer.connect(port).await?
+        };
         let mut open = OpenConnection { socket: BufReader::new(socket), port, marked_down };
         if port == REDIS_PORT && !self.token.is_empty() {
             // After a rejection, the next command reports that it is not authenticated.

@@ -22,6 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn hold(mut connection: Connection) {
     let env = connection.env.clone();
     connection.set_token(env.wait_for_token().await);
+    connection.use_balancer();
     connection.set_timeout(REQUEST_TIMEOUT);
 
     let ttl = TTL_MS.to_string();

@@ -1,5 +1,6 @@
 //! A client that polls for a lock, works, and releases the lock, with the requests of a [`Recipe`].
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -155,9 +156,11 @@ impl Poller {
             return;
         };
         let sent_at = self.env.now.ms();
-        let result = self.connection.send(&renewal).await;
-        if result.is_ok_and(|response| self.recipe.is_renewed(&response)) {
+        let Ok(response) = self.connection.send(&renewal).await else { return };
+        if self.recipe.is_renewed(&response) {
             self.env.oracle().believe(hold, self.deadline(sent_at));
+        } else if self.recipe.is_lost(&response) {
+            self.env.oracle().check_not_held(hold, sent_at);
         }
     }
 
@@ -257,7 +260,7 @@ impl Poller {
         if self.time_left(sent_at).is_zero() {
             return;
         }
-        let _work = Work::start(&self.env.oracle, hold);
+        let mut work = Some(Work::start(&self.env.oracle, hold));
         if self.recipe == Recipe::Terraform {
             return self.apply(id).await;
         }
@@ -273,13 +276,24 @@ impl Poller {
             let Some(renewal) = self.recipe.renew(handle).filter(|_| continues) else { return };
             let renewal_sent_at = self.env.now.ms();
             let _in_flight = self.env.coverage.renewing();
-            match timeout(self.time_left(renewed_at), self.connection.send(&renewal)).await {
-                Ok(Ok(response)) if self.recipe.is_renewed(&response) => {
+            // The work ends at the local deadline, but the library still waits for its response.
+            let result = {
+                let time_left = self.time_left(renewed_at);
+                let mut sending = pin!(self.connection.send(&renewal));
+                if let Ok(result) = timeout(time_left, sending.as_mut()).await {
+                    result
+                } else {
+                    work = None;
+                    sending.await
+                }
+            };
+            match result {
+                Ok(response) if self.recipe.is_renewed(&response) && work.is_some() => {
                     renewed_at = renewal_sent_at;
                     self.env.oracle().believe(hold, self.deadline(renewed_at));
                 }
-                Ok(Ok(response)) if self.recipe.is_lost(&response) => {
-                    return self.env.oracle().check_loss(hold);
+                Ok(response) if self.recipe.is_lost(&response) => {
+                    return self.env.oracle().check_not_held(hold, renewal_sent_at);
                 }
                 _ => return,
             }
@@ -330,12 +344,21 @@ impl Poller {
         }
 
         let by_handle = by_handle.expect("each recipe has a release");
+        let sent_at = self.env.now.ms();
+        let response = self.connection.send(&by_handle).await.ok();
+        let is_lost = response.as_ref().is_some_and(|response| self.recipe.is_lost(response));
+        if let Some(hold) = hold.filter(|_| is_lost) {
+            self.env.oracle().check_not_held(hold, sent_at);
+        }
+
         if self.recipe == Recipe::Lockgate {
             // lockgate sends its release only once, and reports a failure with the status 200.
-            let Ok(response) = self.connection.send(&by_handle).await else { return false };
-            return response.json("/err") == "" || self.recipe.is_lost(&response);
+            return is_lost || response.is_some_and(|response| response.json("/err") == "");
         }
-        self.connection.send_until(&by_handle, Response::is_decided).await;
+        if !response.is_some_and(|response| response.is_decided()) {
+            Connection::back_off().await;
+            self.connection.send_until(&by_handle, Response::is_decided).await;
+        }
         true
     }
 

@@ -1,14 +1,17 @@
 //! Jobs that use the real Rust client, with its retries, hedging, renewals and local deadline. This
-//! module has their processes, `runner` has the jobs, and `observers` read what the jobs do.
+//! module has their processes, `runner` has the jobs, `observers` read what the jobs do, and the
+//! `operator` makes calls that must not be retried.
 
 mod observers;
+mod operator;
 mod runner;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use oarlock_client::{Client, Connector, Identity, Options};
+use oarlock_client::wire::Fate;
+use oarlock_client::{Client, ClientError, Connector, Identity, Options};
 
 use self::runner::JobRunner;
 pub(super) use self::runner::{HELD_LOCK, SCHEDULED_LOCK};
@@ -27,7 +30,7 @@ const DOWNTIME_MS: (u64, u64) = (100, 3_000);
 const AWAKE_MS: (u64, u64) = (500, 8_000);
 const SUSPENSION_MS: (u64, u64) = (100, 10_000);
 
-/// Probability, per mille, that a process has observers beside its jobs.
+/// Probability, per mille, that a process has observers and an operator beside its jobs.
 const OBSERVERS_PER_MILLE: u64 = 350;
 
 /// Probability, per mille, that a connection leads to the foreign cluster, if the run has one.
@@ -153,6 +156,11 @@ impl JobProcess {
             process.spawn(runner.run(is_patient));
         }
         if !is_patient && self.random.per_mille(OBSERVERS_PER_MILLE) {
+            process.spawn(operator::run(
+                Arc::clone(&settings),
+                self.env.clone(),
+                self.random.fork(),
+            ));
             process.spawn(observers::run(settings, self.env.clone(), self.random.fork()));
         }
         self.process = Some(process);
@@ -195,6 +203,15 @@ impl Settings {
         let identity = Identity::default().with_token(token).expect("the token is valid");
         let identity = identity.with_connector(Arc::clone(&self.connector));
         Client::new(Options { endpoints: self.endpoints.clone(), identity, ..Options::default() })
+    }
+}
+
+/// Whether the error says that the call has had no effect, and will have none.
+fn is_not_applied(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(problem) => problem.outcome == Fate::NotDone,
+        ClientError::Unreachable(_) => true,
+        _ => false,
     }
 }
 

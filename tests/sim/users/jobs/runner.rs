@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oarlock_client::wire::{
-    AcquireManyRequest, ClaimRequest, Fate, HandOverRequest, SessionRequest, TtlMs, WithTerms,
+    AcquireManyRequest, ClaimRequest, HandOverRequest, SessionRequest, TtlMs, WithTerms,
 };
 use oarlock_client::{Client, ClientError, LockBuilder, LockGuard, Loss, Trust, tick_of_now};
 use oarlock_core::command::Mode;
 use tokio::time::{sleep, timeout};
 
-use super::{Settings, until_stopping};
+use super::{Settings, is_not_applied, until_stopping};
 use crate::random::Random;
 use crate::users::oracle::{Hold, HoldId, Work};
 use crate::users::process::simulated_ms;
@@ -210,7 +210,12 @@ impl JobRunner {
             Ok(Err(error)) if is_definite_rejection(&error) => {
                 self.check_rejection(job, sent_at, wait);
             }
-            Ok(Err(error)) => self.env.oracle().check_error(sent_at, &error),
+            Ok(Err(error)) => {
+                if is_not_applied(&error) {
+                    self.env.oracle().record_rejected_job(&job.owner);
+                }
+                self.env.oracle().check_error(sent_at, &error);
+            }
             Err(_) => {}
         }
 
@@ -228,7 +233,7 @@ impl JobRunner {
     /// Checks the result "not available" of an acquire that could wait this long.
     fn check_rejection(&self, job: &Job, sent_at: u64, wait: Duration) {
         let mut oracle = self.env.oracle();
-        oracle.check_finished(&job.owner);
+        oracle.record_rejected_job(&job.owner);
         // The clock of the leader may be faster.
         let wait_end = sent_at + wait.as_millis() as u64 * 99 / 100;
         if self.env.now.ms() < wait_end && oracle.is_calm_since(sent_at) {
@@ -315,7 +320,9 @@ impl JobRunner {
         }
         self.env.oracle().check_duration(released_at, 2, &"a job's release");
 
-        let loss = loss.filter(|loss| !matches!(loss, Loss::MaxHoldOver))?;
+        // Near the maximum hold time, a client cannot always tell why it has to stop.
+        let is_at_max_hold = job.variant == Variant::MaxHold && released_at > sent_at + ttl_ms;
+        let loss = loss.filter(|_| !is_at_max_hold)?;
         self.env.oracle().check_error(sent_at, &loss);
         Some(loss)
     }
@@ -384,8 +391,7 @@ impl JobRunner {
 
 /// Whether the error says that the lock was not available, and that the acquire had no effect.
 fn is_definite_rejection(error: &ClientError) -> bool {
-    let ClientError::Refused(problem) = error else { return false };
-    problem.status == 409 && problem.outcome == Fate::NotDone
+    matches!(error, ClientError::Refused(problem) if problem.status == 409) && is_not_applied(error)
 }
 
 impl Job {

@@ -79,6 +79,20 @@ impl UserOracle {
         }
     }
 
+    /// Checks the response "you do not hold this lock" to the only copy of a renewal or a release.
+    pub(crate) fn check_not_held(&self, id: HoldId, sent_at: u64) {
+        let hold = &self.holds[id];
+        match hold.end {
+            Some((ended_at, EndReason::Released)) if ended_at >= sent_at => {
+                self.report(format!("refusals: a release has ended {hold:?}, and denies it"));
+            }
+            Some(_) => {}
+            // A node may report an expiry before it is in the log.
+            None if self.now.ms() >= hold.valid_until => self.check_quorum(sent_at),
+            None => self.report(format!("early loss: within its TTL, a client lost {hold:?}")),
+        }
+    }
+
     /// Checks a response which confirms that the client no longer has its lock.
     pub(crate) fn check_released(&self, id: HoldId) {
         let hold = &self.holds[id];

@@ -69,6 +69,14 @@ impl Holds {
         self.all.iter().filter(move |hold| hold.lock == lock)
     }
 
+    /// Returns how many leases of the owner hold the lock or wait for it.
+    pub(super) fn count_leases(&self, lock: &str, owner: &str) -> usize {
+        let held = self.of_lock(lock).filter(|hold| hold.end.is_none() && hold.holder == owner);
+        let is_its =
+            |(name, waiter): &&(LockName, String)| name.as_str() == lock && waiter == owner;
+        held.count() + self.waiters.iter().filter(is_its).count()
+    }
+
     /// Returns a lock that the owner holds or waits for.
     pub(super) fn lock_of(&self, owner: &str) -> Option<&LockName> {
         let held = self.find(|hold| hold.end.is_none() && hold.holder == owner);

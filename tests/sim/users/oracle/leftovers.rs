@@ -12,10 +12,9 @@ use crate::users::recipes::{Recipe, work_lock_name};
 
 /// The time for which a finished job is checked. A copy of its acquire that is delayed beyond the
 /// retention of its request id counts as a new request.
-const FINISHED_MS: u64 = 50_000;
+pub(super) const FINISHED_MS: u64 = 50_000;
 
 #[derive(Default)]
-
 pub(super) struct Leftovers {
     /// For each lock without a TTL, the holders whose acquires had an unknown outcome.
     allowed: BTreeMap<String, Vec<String>>,

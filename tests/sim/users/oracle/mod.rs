@@ -7,6 +7,7 @@
 //! | `exclusion` | Protected work never overlaps. |
 //! | `rejections` | "Held" and "not applied" are true. |
 //! | `effects` | A write is applied as often as its responses allow. |
+//! | `calls` | The retries of the Rust client never apply one call twice. |
 //! | `versions` | No earlier request undoes an acknowledged write. |
 //! | `availability` | A job that can reach a working quorum keeps its lock and its queue position. |
 //! | `reads` | A read or a watch shows the holders that the log has. |
@@ -20,6 +21,7 @@
 
 mod availability;
 mod beliefs;
+mod calls;
 mod effects;
 mod exclusion;
 mod holds;
@@ -59,6 +61,10 @@ pub(super) struct UserOracle {
     workers: exclusion::Workers,
     /// The lock and the id of each poller whose acquire was not applied.
     rejected: BTreeSet<(String, String)>,
+    /// The owners of the jobs whose acquire has failed as not applied, and when.
+    rejected_jobs: BTreeMap<String, u64>,
+    /// The reasons of the force releases that are in the log, or were reported as not applied.
+    used_reasons: BTreeSet<String>,
     counters: BTreeMap<String, effects::Counter>,
     by_name: late_requests::RequestCopies,
     /// The copies of each write that may have been applied, by register and version.
@@ -97,6 +103,8 @@ impl UserOracle {
             beliefs: BTreeMap::new(),
             workers: exclusion::Workers::default(),
             rejected: BTreeSet::new(),
+            rejected_jobs: BTreeMap::new(),
+            used_reasons: BTreeSet::new(),
             counters: BTreeMap::new(),
             by_name: late_requests::RequestCopies::default(),
             attempts: BTreeMap::new(),
@@ -117,10 +125,12 @@ impl UserOracle {
         for admitted in &changes.admitted {
             self.check_not_rejected(admitted)?;
             self.check_not_finished(&admitted.0, &admitted.1)?;
+            self.check_single_lease(&admitted.0, &admitted.1)?;
         }
         for id in changes.ended {
             self.check_end(id)?;
         }
+        self.check_commands(entry)?;
         self.check_counters(entry)
     }
 
@@ -138,7 +148,8 @@ impl UserOracle {
             response.body.len() as u64,
             shown,
         );
-        if response.status == UNDOCUMENTED_ERROR {
+        let denies_unknown_outcome = response.status == 504 && !response.is_unknown();
+        if response.status == UNDOCUMENTED_ERROR || denies_unknown_outcome {
             self.report(format!("response: {response:?} is no documented reply to {request:?}"));
         }
         self.last_exchange = Some((request.clone(), response.clone()));

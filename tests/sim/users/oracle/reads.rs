@@ -3,6 +3,7 @@
 
 use super::UserOracle;
 use super::holds::Hold;
+use crate::trace::lock;
 
 impl Hold {
     fn may_be_seen_since(&self, sent_at: u64) -> bool {
@@ -16,9 +17,15 @@ impl Hold {
 }
 
 impl UserOracle {
+    /// Checks that a quorum could confirm a result, whatever that result is.
+    pub(crate) fn check_quorum(&self, sent_at: u64) {
+        lock(&self.run_oracle).check_quorum(sent_at);
+    }
+
     /// Checks the fencing tokens of all holders of a lock, as a read has reported them.
     pub(crate) fn check_holders(&self, lock: &str, tokens: &[u64], sent_at: u64) {
         self.coverage.reach("the holders of a lock read");
+        self.check_quorum(sent_at);
         for token in tokens {
             self.check_fence(lock, *token, true, sent_at);
         }
@@ -32,6 +39,7 @@ impl UserOracle {
 
     /// Checks what a read that was sent at `sent_at` says about the grant with this fencing token.
     pub(crate) fn check_fence(&self, lock: &str, token: u64, is_held: bool, sent_at: u64) {
+        self.check_quorum(sent_at);
         let hold = self.holds.of_lock(lock).find(|hold| hold.grant.token.0 == token);
         let is_true = if is_held {
             hold.is_some_and(|hold| hold.may_be_seen_since(sent_at))

@@ -10,6 +10,7 @@ impl UserOracle {
 
     /// Checks the response "the lock is held" to a request that was sent at `sent_at`.
     pub(crate) fn check_held(&self, lock: &str, sent_at: u64) {
+        self.check_quorum(sent_at);
         let hold = self.holds.find(|hold| {
             hold.lock == lock && hold.end.is_none_or(|(ended_at, _)| ended_at >= sent_at)
         });

@@ -49,6 +49,7 @@ impl UserOracle {
 
     /// Checks the version in the response to a read that was sent at `sent_at`.
     pub(crate) fn check_read(&mut self, register: &str, version: u64, sent_at: u64) {
+        self.check_quorum(sent_at);
         let attempts = self.attempts.get(&(register.to_owned(), version));
         if version > 0 && attempts.is_none_or(|count| *count == 0) {
             let why = "which was rejected or never sent";

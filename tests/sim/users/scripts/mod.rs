@@ -103,13 +103,19 @@ impl Script {
     /// Returns `None` if the commands were not sent.
     async fn send(&mut self, commands: Vec<Command>) -> Result<Option<Response>, UnknownOutcome> {
         let request = Request::Redis(commands);
+        let sent_at = self.connection.env.now.ms();
         let result = if request.is_read() {
             self.connection.send(&request).await
         } else {
             self.connection.send_by_name(&request, |_| {}).await
         };
         match result {
-            Ok(response) => Ok(Some(response)),
+            Ok(response) => {
+                if response.is_success() {
+                    self.connection.env.oracle().check_quorum(sent_at);
+                }
+                Ok(Some(response))
+            }
             Err(SendError::NotSent) => Ok(None),
             Err(SendError::Unknown) => Err(UnknownOutcome),
         }

@@ -1,0 +1,59 @@
+//! P7 and P9 (reported as `calls`): one call of the Rust client takes effect at most once, however
+//! often the client retries it, and never if it has failed as not applied.
+
+use oarlock_core::command::Operation;
+use oarlock_core::outcome::{Outcome, Rejection};
+
+use super::UserOracle;
+use super::leftovers::FINISHED_MS;
+use crate::invariants::Entry;
+
+impl UserOracle {
+    /// Records that the acquire of a job has failed as not applied.
+    pub(crate) fn record_rejected_job(&mut self, owner: &str) {
+        self.check_finished(owner);
+        self.rejected_jobs.insert(owner.to_owned(), self.now.ms());
+    }
+
+    /// Records that the force release with this unique reason has failed as not applied.
+    pub(crate) fn record_rejected_force_release(&mut self, reason: &str) {
+        if !self.used_reasons.insert(reason.to_owned()) {
+            self.report(format!("calls: {reason} is in the log, but has failed as not applied"));
+        }
+    }
+
+    /// Checks a client that the log has just queued or granted a lock. Each job has its own owner.
+    pub(super) fn check_single_lease(&self, lock: &str, owner: &str) -> Result<(), String> {
+        if owner.starts_with("job-") && self.holds.count_leases(lock, owner) > 1 {
+            return Err(format!("calls: {owner} has two leases of {lock}"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_commands(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        for (_, operation, outcome) in entry.operations() {
+            match (operation, outcome) {
+                (Operation::ForceRelease { reason, .. }, _)
+                    if reason.as_str().starts_with("call-")
+                        && !self.used_reasons.insert(reason.as_str().to_owned()) =>
+                {
+                    return Err(format!(
+                        "calls: {reason:?} is applied again, or after its failure"
+                    ));
+                }
+                // The log does not remember this rejection, so a free lock would have been granted.
+                (Operation::Acquire(acquire), Outcome::Rejected(Rejection::LockHeld(_))) => {
+                    let owner = acquire.owner.as_str();
+                    let rejected_at = self.rejected_jobs.get(owner);
+                    if rejected_at.is_some_and(|at| entry.at_ms < at + FINISHED_MS) {
+                        return Err(format!(
+                            "calls: {owner} competes for a lock after its rejection"
+                        ));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
