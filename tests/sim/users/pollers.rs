@@ -100,7 +100,9 @@ impl Poller {
         let response = self.acquire(&id).await;
         let handle = response.as_ref().and_then(|response| self.recipe.handle_in(response, &id));
         let lock = self.recipe.lock();
-        if handle.is_none() && !self.has_late_acquire && !reuses_id {
+        // After a lost response, the gateway can find that the grant has already ended.
+        let has_ended = response.as_ref().is_some_and(|response| response.status == 410);
+        if handle.is_none() && !self.has_late_acquire && !reuses_id && !has_ended {
             self.env.oracle().record_rejection(&lock, &id);
         }
         let Some(response) = response else { return };
