@@ -204,8 +204,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);
     let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
-    // Peers can also forward requests over connections that this node dials, in case a firewall
-    // blocks their own.
+    // Peers forward their requests over connections that this node dials.
     tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
 
     // Start Raft and the log purger. The random number seeds the election jitter.
@@ -486,8 +485,8 @@ fn register_handlers(
         traces.forwarded(ReplicationCallbacks::call(&*callbacks, credential_id, request))
     }));
     let observed = Arc::clone(service);
-    let count_late_call = move || observed.observer().late_write(LateWriteReason::Delayed);
-    let _ = handlers.late_call.set(Box::new(count_late_call));
+    let count_late_request = move || observed.observer().late_write(LateWriteReason::Delayed);
+    let _ = handlers.late_request.set(Box::new(count_late_request));
     let replicator = Arc::clone(replicator);
     let _ = handlers.beacon.set(Box::new(move |beacon| replicator.receive_beacon(beacon)));
     let _ = handlers.raft.set(Arc::new(raft));

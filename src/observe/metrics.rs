@@ -86,24 +86,6 @@ struct ProtocolMetrics {
     redis_command_seconds: Histogram,
 }
 
-/// Registers the counter of late writes. Each reason starts at zero, so that `increase` sees its
-/// first write.
-fn late_writes(r: &mut Registry) -> Family<Label, Counter> {
-    let late_writes: Family<Label, Counter> = family(
-        r,
-        "late_writes",
-        &["reason"],
-        "Writes that were stopped so that they cannot affect a later holder: not sent, because the \
-         client had `disconnected` or the node had `paused`; `interrupted` by a disconnect, with an \
-         unknown outcome; or rejected by the leader as `delayed`, and sent again if the client was \
-         still connected",
-    );
-    for reason in LateWriteReason::ALL {
-        late_writes.get_or_create(&[("reason", reason.label())]).inc_by(0);
-    }
-    late_writes
-}
-
 impl ProtocolMetrics {
     /// Registers the metrics that count and time the requests of HTTP and Redis clients.
     fn new(r: &mut Registry) -> Self {
@@ -336,6 +318,24 @@ impl Metrics {
 
 pub(crate) fn seconds(ms: u64) -> f64 {
     Duration::from_millis(ms).as_secs_f64()
+}
+
+/// Registers the counter of late writes. Each reason starts at zero, so that `increase` sees its
+/// first write.
+fn late_writes(r: &mut Registry) -> Family<Label, Counter> {
+    let late_writes: Family<Label, Counter> = family(
+        r,
+        "late_writes",
+        &["reason"],
+        "Attempts to write that were stopped, so that they cannot affect a later holder. The node did \
+         not send them, because the client had `disconnected` or the node had `paused`. Or a \
+         disconnect `interrupted` them, and most of these were still applied. Or the leader rejected \
+         them as `delayed`, and they were sent again if the client was still connected",
+    );
+    for reason in LateWriteReason::ALL {
+        late_writes.get_or_create(&[("reason", reason.label())]).inc_by(0);
+    }
+    late_writes
 }
 
 impl Observer for Metrics {

@@ -110,8 +110,8 @@ pub struct Cancellation(Arc<CancellationFlags>);
 struct CancellationFlags {
     is_cancelled: AtomicBool,
     cancel_signal: Notify,
-    /// A moment before the arrival of the client's latest input.
-    before_input: Mutex<Checkpoint>,
+    /// A moment before the arrival of the client's latest request.
+    before_request: Mutex<Checkpoint>,
     has_possible_grant: AtomicBool,
     token_at_disconnect: OnceLock<Token>,
 }
@@ -142,14 +142,14 @@ impl Cancellation {
         }
     }
 
-    /// Records that the client's latest input has arrived after `checkpoint`.
-    pub fn record_input_after(&self, checkpoint: Checkpoint) {
-        *self.0.before_input.lock().unwrap_or_else(PoisonError::into_inner) = checkpoint;
+    /// Records that the client's latest request has arrived after `checkpoint`.
+    pub fn record_request_after(&self, checkpoint: Checkpoint) {
+        *self.0.before_request.lock().unwrap_or_else(PoisonError::into_inner) = checkpoint;
     }
 
-    /// Returns a moment before the arrival of the client's latest input.
-    pub fn before_input(&self) -> Checkpoint {
-        *self.0.before_input.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns a moment before the arrival of the client's latest request.
+    pub fn before_request(&self) -> Checkpoint {
+        *self.0.before_request.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a response may contain a new grant. If the connection breaks before the client

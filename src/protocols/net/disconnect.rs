@@ -8,7 +8,7 @@
 //! | the input ends | the request is |
 //! |---|---|
 //! | with a reset, or after [`HALF_CLOSE_WINDOW`] without data | cancelled |
-//! | after data that may have waited during a process pause, so the timing is unknown | cancelled |
+//! | after a request that may have waited during a process pause, so the timing is unknown | cancelled |
 //! | right after other data, while a request has waited for [`HALF_CLOSE_WAIT_MAX`] | cancelled |
 //! | right after the request | served |
 //! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
@@ -83,7 +83,7 @@ impl Client {
             slot: peer.slot.clone(),
             ..ClientState::default()
         };
-        state.cancellation.record_input_after(peer.connected_after);
+        state.cancellation.record_request_after(peer.connected_after);
         Self(Arc::new(state))
     }
 
@@ -198,9 +198,9 @@ impl Client {
         }
     }
 
-    /// Whether the latest input may have waited during a pause that outlasts the timeout of any client.
+    /// Whether the latest request may have waited during a pause that outlasts the timeout of any client.
     pub(crate) fn may_have_timed_out(&self) -> bool {
-        self.0.pauses.has_paused_long_since(self.0.cancellation.before_input())
+        self.0.pauses.has_paused_long_since(self.0.cancellation.before_request())
     }
 
     /// Records the end of the input, which has arrived after `connected_at`.
@@ -210,7 +210,7 @@ impl Client {
         }
 
         // After a process pause, the request may have been in the socket long before its EOF.
-        if is_disconnect || self.0.pauses.has_paused_since(self.0.cancellation.before_input()) {
+        if is_disconnect || self.0.pauses.has_paused_since(self.0.cancellation.before_request()) {
             self.0.cancellation.cancel_after(connected_at);
         }
         self.0.is_eof.store(true, Ordering::Release);
@@ -234,16 +234,25 @@ pub(crate) struct WatchedStream {
     arrivals: ArrivalTracker,
     /// Time of the first read that returned `Pending` since data last arrived.
     idle_since: Option<Instant>,
+    /// Whether the next input continues a request, which is as old as its first byte. The end of a
+    /// request that does not fit into the socket's buffer arrives only after a pause has ended.
+    is_mid_request: bool,
 }
 
 impl WatchedStream {
     pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
-        let arrivals = ArrivalTracker::new(&client.0.pauses, client.0.cancellation.before_input());
-        Self { stream, client, arrivals, idle_since: None }
+        let arrivals =
+            ArrivalTracker::new(&client.0.pauses, client.0.cancellation.before_request());
+        Self { stream, client, arrivals, idle_since: None, is_mid_request: false }
     }
 
     pub(crate) fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// Records that the protocol has no partial request, so that the next input starts a new one.
+    pub(crate) fn expect_request(&mut self) {
+        self.is_mid_request = false;
     }
 }
 
@@ -270,7 +279,9 @@ impl AsyncRead for WatchedStream {
         match result {
             Ok(()) if !is_eof => {
                 self.idle_since = None;
-                self.client.0.cancellation.record_input_after(arrived_after);
+                if !std::mem::replace(&mut self.is_mid_request, true) {
+                    self.client.0.cancellation.record_request_after(arrived_after);
+                }
             }
             // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {

@@ -52,6 +52,8 @@ pub(crate) struct TimeoutStream {
     read_ahead: Vec<u8>,
     /// Since when a request has run without needing more input from the socket.
     waits_since: Option<Instant>,
+    /// Whether a request can start while others are running.
+    is_multiplexed: bool,
 }
 
 impl TimeoutStream {
@@ -67,6 +69,7 @@ impl TimeoutStream {
             write_timeout: WriteTimeoutMode::default(),
             read_ahead: Vec::new(),
             waits_since: None,
+            is_multiplexed: false,
         }
     }
 
@@ -77,6 +80,16 @@ impl TimeoutStream {
 
     pub(crate) fn client(&self) -> &Client {
         self.stream.client()
+    }
+
+    /// Marks the connection as one whose requests overlap. Any read can then start a request.
+    pub(crate) fn set_multiplexed(&mut self) {
+        self.is_multiplexed = true;
+    }
+
+    /// Whether nothing has been read since the last response.
+    fn is_before_request(&self) -> bool {
+        !self.client().has_active_request() && self.head_phase != Some(self.client().phase())
     }
 
     /// Pushes `bytes` back, so that the next read returns them before any buffered input.
@@ -189,6 +202,9 @@ impl AsyncRead for TimeoutStream {
             // client instead, for example for the rest of a body. Reading buffered input does not
             // reset the time, because the client has already sent that input and is still waiting.
             self.waits_since = None;
+            if self.is_multiplexed || self.is_before_request() {
+                self.stream.expect_request();
+            }
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
             let length = self.read_ahead.len().min(buffer.remaining());

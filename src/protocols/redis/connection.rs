@@ -201,6 +201,10 @@ async fn serve(
             }
         };
 
+        if input.bytes.is_empty() && !parser.is_mid_command() {
+            stream.expect_request();
+        }
+
         let responding = respond(session, stream, &mut input, &mut out, batch, end.as_mut());
         if let Some(ending) = responding.await {
             return ending;

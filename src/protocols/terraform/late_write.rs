@@ -38,43 +38,56 @@ struct StateVersion {
 impl LateWrite<'_> {
     /// Stores the state of a client that has disconnected, unless the lock has ended or the stored
     /// state is newer. Terraform may have repeated the request elsewhere, and written again since.
+    /// `first_error` is the error of the attempt that the disconnect has stopped.
     pub(super) async fn store(
         &self,
         backend: &Backend<'_>,
         work: &Work<'_>,
+        first_error: TerraformError,
     ) -> Result<(), TerraformError> {
         // The disconnect has cancelled the original request.
         let request = backend.request.detached();
         let backend = backend.with_request(&request);
-        // The serial is the number by which Terraform orders the versions of a state. Parsing a
-        // state is expensive, so it runs on the work pool.
-        let serial = serial_of(work, self.state.clone()).await?;
 
-        let mut attempts = 1;
-        loop {
-            // Each version of a state has its own fencing token. The tokens are read before the
-            // serial, so that the commit fails if the state changes afterwards.
-            let (lock_token, state_token) = backend.tokens().await?;
-            let stored_serial = stored_serial(&backend, work).await?;
-            let is_stored_newer = match (stored_serial, serial) {
-                (Some(stored), Some(own)) if stored != own => stored > own,
-                // The serials do not tell, but fencing tokens increase. A state that was stored
-                // before the lock was acquired is certainly older; any other counts as newer.
-                _ => state_token > lock_token,
+        // Another write may replace the state after the comparison, or the leader may fail. Any error
+        // is safe to retry, because each attempt compares again and checks the lock.
+        let mut error = first_error;
+        for _ in 0..ATTEMPTS_MAX {
+            let replaces = match self.compare(&backend, work).await {
+                Ok(replaces) => replaces,
+                Err(rejection) => return Err(rejection.after(error)),
             };
-            if is_stored_newer {
-                let message = "the client has disconnected, and the stored state is newer";
-                return Err(TerraformError::new(StatusCode::CONFLICT, message));
-            }
-
-            let replaces = Replaces::Version(state_token);
             match backend.write(Some(self.lock_id), self.compressed, self.writer, replaces).await {
-                // Another write may have replaced the state since the comparison. Each attempt
-                // compares again, and checks the lock.
-                Err(error) if !error.may_be_applied() && attempts < ATTEMPTS_MAX => attempts += 1,
-                result => return result,
+                Ok(()) => return Ok(()),
+                Err(next_error) => error = next_error.after(error),
             }
         }
+        Err(error)
+    }
+
+    /// Returns the stored version that this state may replace. Fails if that version is newer.
+    async fn compare(
+        &self,
+        backend: &Backend<'_>,
+        work: &Work<'_>,
+    ) -> Result<Replaces, TerraformError> {
+        // Parsing a state is expensive, so it runs on the work pool.
+        let serial = serial_of(work, self.state.clone()).await?;
+
+        // Each version of a state has its own fencing token. The tokens are read before the stored
+        // serial, so that the commit fails if the state changes afterwards.
+        let (lock_token, state_token) = backend.tokens().await?;
+        let is_stored_newer = match (stored_serial(backend, work).await?, serial) {
+            (Some(stored), Some(own)) if stored != own => stored > own,
+            // The serials do not tell, but fencing tokens increase. A state that was stored before the
+            // lock was acquired is certainly older; any other counts as newer.
+            _ => state_token > lock_token,
+        };
+        if is_stored_newer {
+            let message = "the client has disconnected, and the stored state is newer";
+            return Err(TerraformError::new(StatusCode::CONFLICT, message));
+        }
+        Ok(Replaces::Version(state_token))
     }
 }
 

@@ -250,7 +250,7 @@ async fn write(
         // anyway, unless the lock has ended or the stored state is newer.
         (Some(lock_id), Err(first_error)) if backend.request.is_cancelled() => {
             let late_write = LateWrite { lock_id, state, compressed: &compressed, writer };
-            late_write.store(backend, &work).await.map_err(|error| error.after(first_error))
+            late_write.store(backend, &work, first_error).await
         }
         (_, result) => result,
     }

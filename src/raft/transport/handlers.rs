@@ -32,7 +32,7 @@ pub struct Handlers {
     /// disconnects.
     pub call: OnceLock<CallHandler>,
     /// Counts a forwarded request that was rejected as late.
-    pub late_call: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    pub late_request: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Receives beacons. Must not block.
     pub beacon: OnceLock<Box<dyn Fn(Beacon) + Send + Sync>>,
     /// Forwards a join request to the leader.

@@ -98,10 +98,10 @@ pub(super) async fn adopt(
     guard: Option<ConnectionGuard>,
 ) {
     stream.reader.set_bounds(Purpose::Reverse.frame_bytes_max(), silence_max(Purpose::Reverse));
-    let observer = Arc::clone(&local);
+    let local_node = Arc::clone(&local);
     let on_failure = move |error| {
         tracing::debug!(peer, %error, "reverse connection ended");
-        observer.reverse_connections.record_failure(peer, &error);
+        local_node.reverse_connections.record_failure(peer, &error);
     };
     let connection = Arc::new(local.spawn_connection(peer, (stream, guard), on_failure));
     local.reverse_connections.insert(peer, &connection);

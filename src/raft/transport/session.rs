@@ -288,7 +288,7 @@ impl PeerSession {
     /// request again, if its client is still connected.
     async fn reject_late(&self, id: u64) {
         tracing::debug!(peer = self.peer_id, "rejected a late forwarded request");
-        if let Some(count) = self.handlers.late_call.get() {
+        if let Some(count) = self.handlers.late_request.get() {
             count();
         }
         self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;

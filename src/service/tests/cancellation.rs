@@ -140,6 +140,32 @@ async fn write_by_name_is_forwarded_once_and_before_an_immediate_disconnect() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn force_release_ends_all_holders_despite_a_disconnect_between_its_commands() {
+    let (node, service) = leader();
+    for id in 1..=300 {
+        let (lease_id, lock_delay) = (LeaseId(id), LockDelay::NONE);
+        let claim = Claim { lease_id, name: name(), mode: Mode::Shared, lock_delay };
+        let owner = Owner::new("me").expect("the owner is valid");
+        let acquire = Acquire::new(Claims::One(claim), owner, LeaseLifetime::Forever);
+        node.apply(acquire.into()).expect("the command has an outcome");
+    }
+    node.delay_commits(Duration::from_millis(10));
+
+    let reason = Reason::new("stuck").expect("the reason is valid");
+    let force_release = Operation::ForceRelease {
+        name: name(),
+        target: ForceTarget::All,
+        reason,
+        lock_delay: None,
+    };
+    let cancellation = Cancellation::default();
+    let context = RequestContext::default().until(&cancellation);
+    let call = service.call_as(&context, RpcRequest::Propose(force_release.into()));
+    let _any_result = tokio::join!(biased; call, async { cancellation.cancel() });
+    assert!(!is_held(&node));
+}
+
+#[tokio::test(start_paused = true)]
 async fn stopped_writes_are_counted_by_reason() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
     let late_writes = Arc::new(LateWrites::default());

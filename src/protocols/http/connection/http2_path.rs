@@ -43,7 +43,7 @@ pub(crate) async fn has_preface(stream: &mut TimeoutStream) -> bool {
 
 /// Serves an HTTP/2 connection. When `end` completes, open requests get a grace period to finish.
 pub(crate) async fn serve(
-    stream: TimeoutStream,
+    mut stream: TimeoutStream,
     api: Api,
     peer: Peer,
     end: Pin<&mut impl Future<Output = CloseReason>>,
@@ -52,6 +52,7 @@ pub(crate) async fn serve(
     // gRPC clients keep a connection open for hours, as Redis clients do. Keep-alive probes detect
     // dead ones.
     api.app.client.disable_idle_timeout();
+    stream.set_multiplexed();
 
     let connection = Arc::new((api, peer));
     let service =

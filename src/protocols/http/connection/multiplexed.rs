@@ -75,6 +75,7 @@ pub(crate) async fn serve(
     closing: &AtomicBool,
     authorization: Option<&str>,
 ) -> io::Result<()> {
+    stream.set_multiplexed();
     let mut input = Input::default();
     let mut output = Vec::new();
     let batch = Arc::<CommandBatch>::default();

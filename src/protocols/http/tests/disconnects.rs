@@ -1,5 +1,7 @@
 //! Clients that disconnect while their requests wait: for an election, a paused process or a lock.
 
+use std::sync::Arc;
+
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -133,6 +135,30 @@ async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
         client.read_to_string(&mut response).await.expect("the read succeeds");
         assert!(response.starts_with(status), "{request}: {response}");
         assert_eq!(node.service.node_state().totals.leases_held, 0, "{request}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn half_close_cancels_only_an_acquire_that_began_to_arrive_during_a_pause() {
+    for request in acquires() {
+        for (early_bytes, leases) in [(0, 1), (10, 0), (request.len() - 1, 0)] {
+            let node = Node::new();
+            let service = Arc::clone(&node.service);
+            tokio::spawn(async move { service.watch_pauses().await });
+            let mut client = node.connect();
+            sleep(Duration::from_secs(1)).await;
+
+            let (start, end) = request.as_bytes().split_at(early_bytes);
+            client.write_all(start).await.expect("the write succeeds");
+            tokio::time::advance(Duration::from_secs(1)).await;
+            sleep(Duration::from_millis(200)).await;
+            client.write_all(end).await.expect("the write succeeds");
+            client.shutdown().await.expect("the sending side is closed");
+
+            client.read_to_end(&mut Vec::new()).await.expect("the read succeeds");
+            let leases_held = node.service.node_state().totals.leases_held;
+            assert_eq!(leases_held.min(1), leases, "{early_bytes} bytes of {request}");
+        }
     }
 }
 

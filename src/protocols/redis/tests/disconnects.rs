@@ -183,6 +183,24 @@ async fn pause_stops_only_the_half_closed_write_that_arrived_during_it() {
     }
 }
 
+/// The end of a request that does not fit into the socket's buffer arrives a round trip after the pause.
+#[tokio::test(start_paused = true)]
+async fn write_that_began_to_arrive_during_a_pause_is_stopped() {
+    let node = node();
+    node.watch_pauses().await;
+    let mut client = node.connect();
+    client.assert_replies("set lock 1\r\n", "+OK\r\n").await;
+
+    client.send(b"del lo").await;
+    advance(Duration::from_secs(1)).await;
+    sleep(Duration::from_millis(200)).await;
+    client.send(b"ck\r\n").await;
+    client.0.shutdown().await.expect("the sending side is closed");
+
+    assert!(client.read_until_closed().await.starts_with("-LOADING"));
+    node.connect().assert_replies("exists lock\r\n", ":1\r\n").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn release_by_value_that_is_completed_after_a_pause_is_reported_as_applied() {
     let node = node();

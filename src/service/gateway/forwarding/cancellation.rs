@@ -54,37 +54,42 @@ impl<'a> Cancellable<'a> {
     /// the next acquire overtake it. Dropping the attempt ends every such wait. An attempt that has
     /// nothing to wait for is unaffected, because its first poll takes it to the log.
     ///
-    /// Changes of members, credentials and schedules continue. They take effect in the order of their
-    /// arrival, and would otherwise end between two of their steps.
+    /// A request with several steps continues, because it would end between two of them. Nothing
+    /// overtakes it: a force release does not wait, and changes of members, credentials and schedules
+    /// take effect in the order of their arrival.
     pub(crate) fn interruption(
         self,
         request: &RpcRequest,
     ) -> Option<impl Future<Output = ()> + use<'a>> {
-        let is_command_by_name = request.disconnect_policy() == DisconnectPolicy::StopInFlight
-            && !RequestInfo::of(request).commands.is_empty();
-        is_command_by_name.then(|| self.cancellation.cancelled())
+        let has_several_steps = matches!(
+            RequestInfo::of(request).commands,
+            [] | [Command { operation: Operation::ForceRelease { .. }, .. }]
+        );
+        let is_by_name = request.disconnect_policy() == DisconnectPolicy::StopInFlight;
+        (is_by_name && !has_several_steps).then(|| self.cancellation.cancelled())
     }
 
     /// Returns a time up to which the protocol has seen any disconnect of the client. After a pause,
     /// that requires a short wait, because an EOF may be unread in the socket.
-    pub(crate) async fn wait_for_disconnect(self) -> Instant {
+    pub(crate) async fn last_connected_at(self) -> Instant {
         // The time is read first, so that it precedes a pause that starts during the check.
         let started_at = Instant::now();
-        if self.is_input_in_doubt() {
+        if self.is_in_doubt() {
             Box::pin(wait_for_socket_poll()).await;
         }
         started_at
     }
 
-    fn is_input_in_doubt(&self) -> bool {
-        self.pauses.has_paused_since(self.cancellation.before_input())
+    /// Whether the request may have waited during a pause of this node.
+    fn is_in_doubt(&self) -> bool {
+        self.pauses.has_paused_since(self.cancellation.before_request())
     }
 
     /// Counts a write that the cancellation has stopped.
     pub(crate) fn count_stopped(&self, is_in_flight: bool) {
         let reason = if is_in_flight {
             LateWriteReason::Interrupted
-        } else if self.is_input_in_doubt() {
+        } else if self.is_in_doubt() {
             LateWriteReason::Paused
         } else {
             LateWriteReason::Disconnected

@@ -135,7 +135,7 @@ impl PendingRequest<'_> {
     /// Checks that the next attempt may be sent. The client may have disconnected meanwhile.
     async fn check_client(&mut self) -> Result<(), ServiceError> {
         if let Some(cancellable) = self.cancellable {
-            self.connected_at = Some(cancellable.wait_for_disconnect().await);
+            self.connected_at = Some(cancellable.last_connected_at().await);
         }
         if self.is_cancelled() { Err(self.stop()) } else { Ok(()) }
     }
