@@ -14,7 +14,7 @@ use crate::node::Common;
 use crate::oracle::{Counts, Oracle};
 use crate::panics;
 use crate::random::Random;
-use crate::swarm::{Breadth, is_ordinary};
+use crate::swarm::{Breadth, Scenario};
 use crate::trace::{Now, Trace, lock};
 use crate::users::{UserKind, UserMix, Users};
 use crate::workload::Workload;
@@ -90,16 +90,14 @@ impl Length {
     }
 }
 
-/// Runs one seed to its end or to the first violation. Odd seeds have the clients of `clients`, and
-/// even seeds those of `users`.
+/// Runs one seed to its end or to the first violation.
 pub(crate) fn run(seed: u64, length: Length) -> Report {
     panics::watch();
     let mut random = Random::new(seed);
-    let breadth = Breadth::of(seed);
-    let mix = if is_ordinary(seed) {
-        Some(UserMix::draw_ordinary(&mut random.fork()))
-    } else {
-        seed.is_multiple_of(2).then(|| UserMix::draw(breadth, &mut random.fork()))
+    let (breadth, mix) = match Scenario::of(seed) {
+        Scenario::Service(breadth) => (breadth, None),
+        Scenario::Users(breadth) => (breadth, Some(UserMix::draw(breadth, &mut random.fork()))),
+        Scenario::Ordinary => (Breadth::Narrow, Some(UserMix::draw_ordinary(&mut random.fork()))),
     };
     let auth_required = mix.as_ref().is_some_and(|mix| mix.auth_required);
     let mut cluster = new_cluster(&mut random, length, auth_required);
@@ -254,9 +252,12 @@ fn run_partial_fault(cluster: &mut Cluster, users: &mut Users, random: &mut Rand
     let members = cluster.common.members.clone();
     let Some(leader) = cluster.serving().filter(|_| cluster.there() == members) else { return };
 
-    users.start_patient_jobs();
     let fault = cluster.common.coverage.plan(partial::KIND);
     let steps = partial::plan(random, &members, leader);
+    users.start_patient_jobs();
+    if partial::lets_redis_commands_succeed(&steps) {
+        users.start_patient_holder();
+    }
     let leaders_max = cluster.leaders + partial::leader_changes_max(&steps);
     for elapsed_ms in 0..PARTIAL_FAULT_LEAD_MS + partial::DURATION_MS {
         if !is_passing(cluster) {

@@ -7,12 +7,29 @@
 
 use crate::random::Random;
 
-/// Of this many consecutive seeds, two are wide: one for each workload.
-const SEEDS_PER_WIDE_PAIR: u64 = 8;
+/// The clients and the faults of a seed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scenario {
+    /// The `clients`, which call the service, and faults.
+    Service(Breadth),
+    /// The `users`, which connect over the network, and faults.
+    Users(Breadth),
+    /// The `users`, and [ordinary conditions](crate::faults::ordinary).
+    Ordinary,
+}
 
-/// Whether the seed has users and [ordinary conditions](crate::faults::ordinary) instead of faults.
-pub(crate) fn is_ordinary(seed: u64) -> bool {
-    seed % SEEDS_PER_WIDE_PAIR == 4
+impl Scenario {
+    /// The scenario is not drawn, so that every short range of seeds has all. Seeds 1 and 2 are the
+    /// first tier. Users get the most seeds, because only they run the protocols and the Rust client.
+    pub(crate) fn of(seed: u64) -> Self {
+        match seed % 8 {
+            1 => Self::Service(Breadth::Wide),
+            2 => Self::Users(Breadth::Wide),
+            3 | 5 => Self::Service(Breadth::Narrow),
+            4 => Self::Ordinary,
+            _ => Self::Users(Breadth::Narrow),
+        }
+    }
 }
 
 /// How much a seed turns on.
@@ -25,12 +42,6 @@ pub(crate) enum Breadth {
 }
 
 impl Breadth {
-    /// The breadth is not drawn, so that every short range of seeds has both. Seeds 1 and 2, which
-    /// are the first tier, are wide.
-    pub(crate) fn of(seed: u64) -> Self {
-        if matches!(seed % SEEDS_PER_WIDE_PAIR, 1 | 2) { Self::Wide } else { Self::Narrow }
-    }
-
     /// Returns all kinds for a wide seed, and one or two for a narrow seed.
     pub(crate) fn choose<T: Copy>(self, random: &mut Random, kinds: &[T]) -> Vec<T> {
         let mut chosen = kinds.to_vec();

@@ -18,6 +18,9 @@ pub(crate) const DURATION_MS: u64 = 24_000;
 /// The longest loss of the quorum, which is no longer than a failover.
 const SHORT_OUTAGE_MS_MAX: u64 = 3_000;
 
+/// Syncs that take longer than the leader lease.
+const SLOW_SYNC_MS: (u64, u64) = (1_100, 1_300);
+
 /// The time between the restarts of two nodes, in which the first becomes ready again.
 const RESTART_INTERVAL_MS: u64 = 4_500;
 
@@ -27,7 +30,7 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<Timed
     let others: Vec<u64> = nodes.iter().copied().filter(|other| *other != node).collect();
     let clients: Vec<u64> = CLIENT_HOSTS.collect();
 
-    let step = match random.within(0, 13) {
+    let step = match random.within(0, 14) {
         0 => Step::Cut(random_links(random, node, &others)),
         1 | 2 => Step::BlockDials(random_links(random, node, &others)),
         3 => Step::BlockDials(random_links(random, node, &[others, clients].concat())),
@@ -48,9 +51,18 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<Timed
             let resumes = nodes.iter().map(|&node| (until, Step::Resume { node }));
             return [(0, Step::PauseFollowers)].into_iter().chain(resumes).collect();
         }
+        11 => {
+            let pace = |&node| (0, Step::DiskPace { node, sync_ms: SLOW_SYNC_MS });
+            return nodes.iter().map(pace).collect();
+        }
         _ => return rolling_restart(random, nodes),
     };
     vec![(0, step)]
+}
+
+/// Whether a commit still fits into the deadline of a Redis command.
+pub(crate) fn lets_redis_commands_succeed(steps: &[TimedStep]) -> bool {
+    !steps.iter().any(|(_, step)| matches!(step, Step::DiskPace { .. }))
 }
 
 /// Returns how often the leader may change. A fault that stays the same has to end in a stable

@@ -43,7 +43,9 @@ impl Delivery {
     pub(crate) fn disconnect_visible_at(&self) -> Option<u64> {
         let arrivals = lock(&self.0);
         let disconnect = arrivals.close.filter(|at| *at >= arrivals.half_close_until);
-        let error = arrivals.error.map(|at| at.max(arrivals.half_close_until));
+        // After a half-close, the receiver reads no more, and notices no reset.
+        let error = arrivals.error.filter(|_| arrivals.close.is_none());
+        let error = error.map(|at| at.max(arrivals.half_close_until));
         [disconnect, error, arrivals.end].into_iter().flatten().min()
     }
 

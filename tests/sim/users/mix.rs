@@ -38,24 +38,30 @@ pub(crate) enum UserKind {
     Scripts,
     /// Clients that keep one key busy, and pollers whose releases wait behind them.
     Crowd,
+    /// Clients that overwrite one Redis key.
+    Overwriters,
 }
 
 impl UserKind {
-    /// The kinds from which a seed chooses. Those with the most variants are listed twice.
-    const WEIGHTED: [Self; 9] = [
+    /// The kinds from which a seed chooses. Those with the most variants are listed more often.
+    const WEIGHTED: [Self; 12] = [
+        Self::Jobs,
         Self::Jobs,
         Self::Jobs,
         Self::PatientJobs,
+        Self::Pollers,
         Self::Pollers,
         Self::Pollers,
         Self::Writers,
         Self::Visitors,
         Self::Scripts,
         Self::Crowd,
+        Self::Overwriters,
     ];
 
     /// The kinds that expect no error under ordinary conditions.
-    const ORDINARY: [Self; 4] = [Self::Jobs, Self::Pollers, Self::Writers, Self::Scripts];
+    const ORDINARY: [Self; 5] =
+        [Self::Jobs, Self::Pollers, Self::Writers, Self::Scripts, Self::Overwriters];
 }
 
 /// The users of one run, and their common settings.
@@ -80,6 +86,7 @@ impl UserMix {
                 UserKind::PatientJobs => random.per_mille(PATIENT_JOBS_PER_MILLE),
                 UserKind::Visitors => random.per_mille(400),
                 UserKind::Crowd => false,
+                UserKind::Overwriters => random.per_mille(400),
                 UserKind::Jobs | UserKind::Pollers | UserKind::Writers | UserKind::Scripts => true,
             });
         }

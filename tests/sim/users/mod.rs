@@ -59,6 +59,7 @@ use crate::fault_coverage::FaultCoverage;
 use crate::faults::ordinary::Conditions;
 use crate::net::{CLIENT_HOSTS, Net};
 use crate::random::Random;
+use crate::swarm::Breadth;
 use crate::trace::{Now, lock};
 use crate::workload::Workload;
 
@@ -73,6 +74,9 @@ const SUSPENSIONS_PER_MILLE: u64 = 300;
 /// The numbers of clients that overwrite one key, and of those that increment one in a crowd.
 const OVERWRITERS: u64 = 3;
 const CROWD_SIZE: u64 = 8;
+
+/// Probability, per mille, that the pollers of a run hardly pause or work.
+const HASTY_PER_MILLE: u64 = 500;
 
 /// What all users of a run share.
 #[derive(Clone)]
@@ -212,20 +216,34 @@ impl Users {
                 self.scripts.spawn(script);
             }
         }
+        if mix.has(UserKind::Overwriters) {
+            for _ in 0..OVERWRITERS {
+                let overwriter = crowd::overwrite(self.connection(), self.random.fork());
+                self.scripts.spawn(overwriter);
+            }
+        }
         if mix.has(UserKind::Writers) {
             self.start_writers();
         }
     }
 
     fn start_pollers(&mut self, recipes: &[Recipe]) {
-        for recipe in self.random.some_of(recipes) {
+        // A few recipes in quick succession have more grants and releases for a fault to hit.
+        let is_hasty = self.random.per_mille(HASTY_PER_MILLE);
+        let recipes = if is_hasty {
+            Breadth::Narrow.choose(&mut self.random, recipes)
+        } else {
+            self.random.some_of(recipes)
+        };
+        for recipe in recipes {
             let count = if recipe.reads_before_writing() {
                 self.env.competitors(POLLERS_PER_LOCK)
             } else {
                 POLLERS_PER_LOCK
             };
             for number in 0..count {
-                let poller = Poller::new(recipe, number, self.connection(), self.random.fork());
+                let poller =
+                    Poller::new(recipe, number, is_hasty, self.connection(), self.random.fork());
                 self.scripts.spawn(poller.run());
             }
         }
@@ -235,10 +253,6 @@ impl Users {
         for register in self.random.some_of(&Register::ALL) {
             let writer = Writer::new(register, self.connection(), self.random.fork());
             self.scripts.spawn(writer.run());
-        }
-        for _ in 0..*self.random.pick(&[0, OVERWRITERS]) {
-            let overwriter = crowd::overwrite(self.connection(), self.random.fork());
-            self.scripts.spawn(overwriter);
         }
         for _ in 0..self.env.competitors(*self.random.pick(&[0, 0, 3])) {
             let counter = counters::draw_numbers(self.connection(), self.random.fork());
@@ -268,12 +282,15 @@ impl Users {
         Admin::new(self.connection(), self.random.fork())
     }
 
-    /// Starts jobs with the default settings and one Redis client, which must keep their locks and
-    /// queue positions until [`Workload::stop`].
+    /// Starts jobs that must keep their locks and queue positions until [`Workload::stop`].
     pub(crate) fn start_patient_jobs(&mut self) {
         self.env.is_stopping.store(false, Ordering::Relaxed);
         self.env.oracle().expect_availability(true);
         self.job_processes.iter_mut().for_each(JobProcess::start_patient_jobs);
+    }
+
+    /// Starts a Redis client that must keep its lock for as long as the patient jobs.
+    pub(crate) fn start_patient_holder(&mut self) {
         let holder = patient_holder::hold(self.connection());
         self.scripts.spawn(holder);
     }

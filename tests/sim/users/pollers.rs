@@ -20,6 +20,10 @@ use crate::random::Random;
 const POLL_MS: (u64, u64) = (100, 500);
 const WORK_MS: (u64, u64) = (50, 1_500);
 
+/// A hasty poller needs at most this fraction of those times. Often it does not pause at all, so that
+/// its next request can reach a node that has not applied the previous one.
+const HASTE_FACTOR: u64 = 8;
+
 /// Some steps of work are long, so that two of them outlast a TTL. Those are followed by a renewal
 /// and another step, as are some of the others.
 const LONG_WORK_PER_MILLE: u64 = 80;
@@ -68,6 +72,7 @@ pub(super) struct Poller {
     /// The start of the ids of its holders.
     name: String,
     holders: u64,
+    is_hasty: bool,
     /// Whether a copy of the latest acquire has had an unknown outcome, and can still take effect.
     has_late_acquire: bool,
     connection: Connection,
@@ -76,18 +81,41 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub(super) fn new(recipe: Recipe, number: u64, connection: Connection, random: Random) -> Self {
+    pub(super) fn new(
+        recipe: Recipe,
+        number: u64,
+        is_hasty: bool,
+        connection: Connection,
+        random: Random,
+    ) -> Self {
         let name = format!("{ID_PREFIX}{number}-");
         let env = connection.env.clone();
-        Self { recipe, name, holders: 0, has_late_acquire: false, connection, env, random }
+        Self {
+            recipe,
+            name,
+            holders: 0,
+            is_hasty,
+            has_late_acquire: false,
+            connection,
+            env,
+            random,
+        }
     }
 
     pub(super) async fn run(mut self) {
         self.connection.set_token(self.env.wait_for_token().await);
         while !self.env.is_stopping() {
             self.poll().await;
-            sleep_ms(self.random.within(POLL_MS.0, POLL_MS.1)).await;
+            sleep_ms(self.draw_ms(POLL_MS)).await;
         }
+    }
+
+    fn draw_ms(&mut self, (shortest_ms, longest_ms): (u64, u64)) -> u64 {
+        if !self.is_hasty {
+            return self.random.within(shortest_ms, longest_ms);
+        }
+        let longest_ms = *self.random.pick(&[1, longest_ms / HASTE_FACTOR]);
+        self.random.within(0, longest_ms)
     }
 
     async fn poll(&mut self) {
@@ -110,6 +138,11 @@ impl Poller {
             if self.recipe.is_held(&response) {
                 self.env.oracle().check_held(&lock, sent_at);
             }
+            if self.recipe == Recipe::Terraform && response.body.contains(&id) {
+                self.env
+                    .oracle()
+                    .report(format!("refusals: the retry of {id} is blocked by its own lock"));
+            }
             return self.release_orphan(&response).await;
         };
 
@@ -123,6 +156,7 @@ impl Poller {
         }
         self.work(hold, &id, &handle, sent_at).await;
         if let Some(ttl_ms) = self.recipe.ttl_ms()
+            && !self.is_hasty
             && self.random.per_mille(PAUSE_PER_MILLE)
         {
             self.env.coverage.reach("a poller paused beyond its TTL");
@@ -269,9 +303,9 @@ impl Poller {
 
         let mut renewed_at = sent_at;
         loop {
-            let is_long = self.random.per_mille(LONG_WORK_PER_MILLE);
+            let is_long = !self.is_hasty && self.random.per_mille(LONG_WORK_PER_MILLE);
             let long_ms = self.recipe.ttl_ms().filter(|_| is_long).map(|ttl_ms| ttl_ms * 5 / 8);
-            let work_ms = long_ms.unwrap_or_else(|| self.random.within(WORK_MS.0, WORK_MS.1));
+            let work_ms = long_ms.unwrap_or_else(|| self.draw_ms(WORK_MS));
             sleep(self.time_left(renewed_at).min(Duration::from_millis(work_ms))).await;
 
             let continues = is_long || self.random.per_mille(RENEWAL_PER_MILLE);
@@ -323,7 +357,7 @@ impl Poller {
         let register = Register::LockedState;
         let mut serial = read_version(&mut self.connection, register).await;
         for _ in 0..self.random.within(1, 4) {
-            sleep_ms(self.random.within(WORK_MS.0, WORK_MS.1 / 2)).await;
+            sleep_ms(self.draw_ms(WORK_MS) / 2).await;
             serial += 1;
             if !write_version(&mut self.connection, register, serial, lock_id).await {
                 return;

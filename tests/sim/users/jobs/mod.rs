@@ -9,6 +9,7 @@ mod runner;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use oarlock_client::wire::Fate;
 use oarlock_client::{Client, ClientError, Connector, Identity, Options};
@@ -32,6 +33,10 @@ const SUSPENSION_MS: (u64, u64) = (100, 10_000);
 
 /// Probability, per mille, that a process has observers and an operator beside its jobs.
 const OBSERVERS_PER_MILLE: u64 = 350;
+
+/// Few faults outlast the default timeout of a call, so some processes have a short one.
+const SHORT_DEADLINE: Duration = Duration::from_secs(1);
+const SHORT_DEADLINE_PER_MILLE: u64 = 400;
 
 /// Probability, per mille, that a connection leads to the foreign cluster, if the run has one.
 const MISROUTED_PER_MILLE: u64 = 300;
@@ -135,9 +140,13 @@ impl JobProcess {
         if self.has_foreign_cluster && !is_patient {
             connector = self.misrouting(connector, Arc::clone(&is_bound));
         }
+        let has_short_deadline = !is_patient
+            && self.env.ordinary.is_none()
+            && self.random.per_mille(SHORT_DEADLINE_PER_MILLE);
         let settings = Arc::new(Settings {
             endpoints,
             connector,
+            deadline: if has_short_deadline { SHORT_DEADLINE } else { Options::default().deadline },
             is_bound,
             uses_jwts: self.env.auth_required
                 && self.env.ordinary.is_none()
@@ -187,6 +196,8 @@ impl JobProcess {
 struct Settings {
     endpoints: Vec<String>,
     connector: Connector,
+    /// The timeout of each call.
+    deadline: Duration,
     /// Whether each job has a client of its own, with a JWT that expires soon.
     uses_jwts: bool,
     shared_client: OnceLock<Client>,
@@ -202,7 +213,11 @@ impl Settings {
     fn new_client(&self, token: &str) -> Client {
         let identity = Identity::default().with_token(token).expect("the token is valid");
         let identity = identity.with_connector(Arc::clone(&self.connector));
-        Client::new(Options { endpoints: self.endpoints.clone(), identity, ..Options::default() })
+        Client::new(Options {
+            endpoints: self.endpoints.clone(),
+            deadline: self.deadline,
+            identity,
+        })
     }
 }
 

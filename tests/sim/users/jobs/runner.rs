@@ -40,6 +40,9 @@ const PATIENT_TTLS_MS: [u64; 2] = [20_000, 30_000];
 
 const LONG_WAIT: Duration = Duration::from_mins(10);
 
+/// The cleanup of a failed acquire may leave a lease behind only if it has tried for this long.
+const CLEANUP_MS_MIN: u64 = 500;
+
 /// The duration of a step of work. A job checks its lock before each step.
 const STEP: Duration = Duration::from_millis(100);
 
@@ -198,6 +201,7 @@ impl JobRunner {
         let sent_at = self.env.now.ms();
         let result = timeout(self.draw_patience(), job.acquire(ttl_ms, wait)).await;
         let is_canceled = result.is_err();
+        let has_failed = !matches!(result, Ok(Ok(_)));
         match result {
             Ok(Ok(guard)) if job.variant == Variant::HandOver => {
                 self.work_as_successor(job, guard, ttl_ms).await;
@@ -220,8 +224,13 @@ impl JobRunner {
         }
 
         // A fault can make the cleanup fail, and so can the expiry of a JWT.
+        let cleanup_started_at = self.env.now.ms();
         job.client.given_back().await;
         let mut oracle = self.env.oracle();
+        let has_tried = self.env.now.ms() >= cleanup_started_at + CLEANUP_MS_MIN;
+        if has_failed && !has_tried && job.jwt_expired_at.is_none() {
+            oracle.check_no_lease(&job.owner);
+        }
         if oracle.is_calm_since(sent_at) && job.jwt_expired_at.is_none() {
             oracle.check_finished(&job.owner);
             if is_canceled {

@@ -62,6 +62,12 @@ impl RequestCopy {
 }
 
 impl RequestCopies {
+    /// Returns when a copy was sent, and from when on it must not undo a new request.
+    pub(super) fn lifetime_of(&self, copy: CopyId) -> (u64, u64) {
+        let copy = &self.copies[copy.0];
+        (copy.sent_at, copy.is_harmless_from())
+    }
+
     /// Whether the manual allows a copy to end a grant that was requested at `victim_sent_at`.
     pub(super) fn explain_release(
         &mut self,

@@ -36,11 +36,16 @@ impl UserOracle {
         lock(&self.run_oracle).calm_since < at
     }
 
-    /// Checks that a job neither holds a lock nor waits for one, now or later.
-    pub(crate) fn check_finished(&mut self, owner: &str) {
+    /// Checks that a job that has finished neither holds a lock nor waits for one.
+    pub(crate) fn check_no_lease(&self, owner: &str) {
         if let Some(lock) = self.holds.lock_of(owner) {
             self.report(format!("leftover: {owner} has finished, but has a lease of {lock}"));
         }
+    }
+
+    /// Like [`Self::check_no_lease`], also for all later entries.
+    pub(crate) fn check_finished(&mut self, owner: &str) {
+        self.check_no_lease(owner);
         self.leftovers.finished.insert(owner.to_owned(), self.now.ms());
     }
 

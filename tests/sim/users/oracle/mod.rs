@@ -8,6 +8,7 @@
 //! | `rejections` | "Held" and "not applied" are true. |
 //! | `effects` | A write is applied as often as its responses allow. |
 //! | `calls` | The retries of the Rust client never apply one call twice. |
+//! | `overwrites` | No write of a shared key is late, or is applied twice. |
 //! | `versions` | No earlier request undoes an acknowledged write. |
 //! | `availability` | A job that can reach a working quorum keeps its lock and its queue position. |
 //! | `reads` | A read or a watch shows the holders that the log has. |
@@ -16,7 +17,7 @@
 //! | `tasks` | No task disappears from a queue before it has run. |
 //! | `leftovers` | Nothing is held or queued for a client that has finished or gone. |
 //!
-//! `beliefs`, `exclusion` and `versions` have the limits in `late_requests`, for which the network
+//! `beliefs`, `exclusion`, `overwrites` and `versions` have the limits in `late_requests`, for which the network
 //! tells when a node could see a disconnect.
 
 mod availability;
@@ -28,6 +29,7 @@ mod holds;
 mod late_requests;
 mod leftovers;
 mod ordinary;
+mod overwrites;
 mod reads;
 mod rejections;
 mod runs;
@@ -66,6 +68,7 @@ pub(super) struct UserOracle {
     /// The reasons of the force releases that are in the log, or were reported as not applied.
     used_reasons: BTreeSet<String>,
     counters: BTreeMap<String, effects::Counter>,
+    overwrites: overwrites::Overwrites,
     by_name: late_requests::RequestCopies,
     /// The copies of each write that may have been applied, by register and version.
     attempts: BTreeMap<(String, u64), u64>,
@@ -106,6 +109,7 @@ impl UserOracle {
             rejected_jobs: BTreeMap::new(),
             used_reasons: BTreeSet::new(),
             counters: BTreeMap::new(),
+            overwrites: overwrites::Overwrites::default(),
             by_name: late_requests::RequestCopies::default(),
             attempts: BTreeMap::new(),
             writes: Vec::new(),
@@ -131,6 +135,7 @@ impl UserOracle {
             self.check_end(id)?;
         }
         self.check_commands(entry)?;
+        self.check_overwrites(entry)?;
         self.check_counters(entry)
     }
 
