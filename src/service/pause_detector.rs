@@ -1,11 +1,12 @@
-//! Detects process pauses, such as a stop signal, a suspended VM or CPU starvation.
+//! Detects process pauses, such as a stop signal or CPU starvation.
 //!
 //! Requests that clients send during a pause wait in socket buffers for an unknown time, so they may
 //! be much older than they appear. The same applies when a node starts to serve, because it may have
 //! listened throughout its startup.
 //!
 //! A connection takes a [`Checkpoint`] whenever its socket is empty. Its next input is in doubt only
-//! if the process has paused since that checkpoint.
+//! if the process has paused since that checkpoint. If a whole host is suspended, requests reach
+//! their sockets only after the pause, and look like new ones.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

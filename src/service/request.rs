@@ -4,7 +4,7 @@
 //! request needs. `gateway::forwarding::cancellation` describes the effects of a cancellation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::ids::Token;
@@ -112,6 +112,8 @@ struct CancellationFlags {
     cancel_signal: Notify,
     /// A moment before the arrival of the client's latest request.
     before_request: Mutex<Checkpoint>,
+    /// The last moment, since the running requests started, at which no EOF was unread.
+    connected_at: Mutex<Checkpoint>,
     has_possible_grant: AtomicBool,
     token_at_disconnect: OnceLock<Token>,
 }
@@ -144,12 +146,22 @@ impl Cancellation {
 
     /// Records that the client's latest request has arrived after `checkpoint`.
     pub fn record_request_after(&self, checkpoint: Checkpoint) {
-        *self.0.before_request.lock().unwrap_or_else(PoisonError::into_inner) = checkpoint;
+        *lock(&self.0.before_request) = checkpoint;
+        self.record_connected(checkpoint);
     }
 
     /// Returns a moment before the arrival of the client's latest request.
     pub fn before_request(&self) -> Checkpoint {
-        *self.0.before_request.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.0.before_request)
+    }
+
+    /// Records that the connection has read any EOF that had arrived by `checkpoint`.
+    pub fn record_connected(&self, checkpoint: Checkpoint) {
+        *lock(&self.0.connected_at) = checkpoint;
+    }
+
+    pub(crate) fn connected_at(&self) -> Checkpoint {
+        *lock(&self.0.connected_at)
     }
 
     /// Records that a response may contain a new grant. If the connection breaks before the client
@@ -164,4 +176,8 @@ impl Cancellation {
     pub fn take_possible_grant(&self) -> bool {
         self.0.has_possible_grant.swap(false, Ordering::Relaxed)
     }
+}
+
+fn lock(checkpoint: &Mutex<Checkpoint>) -> MutexGuard<'_, Checkpoint> {
+    checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
 }

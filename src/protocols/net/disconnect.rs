@@ -100,6 +100,8 @@ impl Client {
     /// treated as delivered from here on.
     pub(crate) fn start_request(&self) {
         self.0.cancellation.take_possible_grant();
+        // An EOF may be unread right behind the input of these requests.
+        self.0.cancellation.record_connected(self.0.cancellation.before_request());
         self.0.phase.fetch_add(1, Ordering::AcqRel);
         self.0.slot.start_activity();
     }

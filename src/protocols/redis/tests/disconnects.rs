@@ -1,7 +1,7 @@
 //! Tests of clients that disconnect while their commands wait for a leader.
 
 use oarlock_service::replicator::Leadership;
-use tokio::time::advance;
+use tokio::time::{Instant, advance};
 
 use super::large_values::command;
 use super::*;
@@ -199,6 +199,20 @@ async fn write_that_began_to_arrive_during_a_pause_is_stopped() {
 
     assert!(client.read_until_closed().await.starts_with("-LOADING"));
     node.connect().assert_replies("exists lock\r\n", ":1\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_pause_is_not_delayed_write_by_write() {
+    let node = node();
+    node.watch_pauses().await;
+    let mut client = node.connect();
+    client.send("incr n\r\n".repeat(1_500).as_bytes()).await;
+    advance(Duration::from_secs(1)).await;
+
+    let resumed_at = Instant::now();
+    let replies: Vec<String> = (1..=1_500).map(|number| format!(":{number}\r\n")).collect();
+    client.assert_receives(&replies.concat(), "the increments").await;
+    assert!(resumed_at.elapsed() < Duration::from_millis(100), "{:?}", resumed_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

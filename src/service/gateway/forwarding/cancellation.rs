@@ -74,22 +74,19 @@ impl<'a> Cancellable<'a> {
     pub(crate) async fn last_connected_at(self) -> Instant {
         // The time is read first, so that it precedes a pause that starts during the check.
         let started_at = Instant::now();
-        if self.is_in_doubt() {
+        if self.pauses.has_paused_since(self.cancellation.connected_at()) {
             Box::pin(wait_for_socket_poll()).await;
+            // The further writes of a pipeline need no wait. It would keep their backlog from draining.
+            self.cancellation.record_connected(self.pauses.checkpoint());
         }
         started_at
-    }
-
-    /// Whether the request may have waited during a pause of this node.
-    fn is_in_doubt(&self) -> bool {
-        self.pauses.has_paused_since(self.cancellation.before_request())
     }
 
     /// Counts a write that the cancellation has stopped.
     pub(crate) fn count_stopped(&self, is_in_flight: bool) {
         let reason = if is_in_flight {
             LateWriteReason::Interrupted
-        } else if self.is_in_doubt() {
+        } else if self.pauses.has_paused_since(self.cancellation.before_request()) {
             LateWriteReason::Paused
         } else {
             LateWriteReason::Disconnected
