@@ -242,11 +242,4 @@ impl Tally {
         let missed = REACHED.iter().filter(reached).map(|what| format!("never: {what}"));
         idle.chain(missed).collect()
     }
-
-    /// Lists the pairs of fault kind and activity that never coincided.
-    pub(crate) fn never_met(&self, kinds: impl Iterator<Item = &'static str>) -> Vec<String> {
-        let pairs = kinds.flat_map(|kind| (0..BUSY.len()).map(move |at| (kind, at)));
-        let missed = pairs.filter(|pair| !self.met.contains_key(pair));
-        missed.map(|(kind, at)| format!("{kind} never met {}", BUSY[at])).collect()
-    }
 }

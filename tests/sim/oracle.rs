@@ -62,6 +62,8 @@ pub(crate) struct Oracle {
     stable_ms: u64,
     /// The time of the latest fault or leader change. It is the current time while a fault lasts.
     pub(crate) calm_since: u64,
+    /// The node that has served as leader most recently.
+    pub(crate) leader: Option<u64>,
     /// Since when no quorum has been running and connected, if that is the case now.
     pub(crate) outage_since: Option<u64>,
     /// Number of waiters after the newest entry.
@@ -88,6 +90,7 @@ impl Oracle {
             violation: None,
             stable_ms: 0,
             calm_since: 0,
+            leader: None,
             outage_since: None,
             waiters: 0,
             due_at_ms: None,

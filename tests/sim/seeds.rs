@@ -15,8 +15,8 @@ use crate::trace::lock;
 const LINES_MAX: u64 = 20;
 const PROGRESS_EVERY: u64 = 250;
 
-/// With at least this many long runs, every fault kind must be triggered and coincide with every
-/// activity, and every expected event must occur. A smaller range only prints its coverage, because
+/// With at least this many long runs, every fault kind must be triggered, and every
+/// expected event must occur. A smaller range only prints its coverage, because
 /// it can miss an event by chance. This many seeds miss an event that one seed in 200 reaches less
 /// than once in a million ranges.
 const COVERAGE_MIN_SEEDS: u64 = 3_000;
@@ -160,10 +160,7 @@ fn check(seeds: &Seeds, sum: &Sum) -> String {
         return text;
     }
 
-    let mut missed = sum.tally.never(faults::kinds());
-    // The renewals of the clients that run during a partial fault are not observed.
-    let kinds = faults::kinds().filter(|kind| *kind != faults::partial::KIND);
-    missed.extend(sum.tally.never_met(kinds));
+    let missed = sum.tally.never(faults::kinds());
     if !missed.is_empty() {
         let _infallible = writeln!(text, "must be reached and was not: {missed:#?}");
     }

@@ -157,7 +157,7 @@ impl Cluster {
         let (waiter, expiry) = {
             let mut oracle = lock(&self.common.oracle);
             oracle.calm_since = self.stable_since;
-            oracle.outage_since = self.outage_since;
+            (oracle.leader, oracle.outage_since) = (self.leader, self.outage_since);
             if oracle.due_at_ms == Some(now + 1) {
                 self.stepping_node = self.leader;
             }

@@ -297,6 +297,8 @@ pub(crate) fn plan(
     if users.is_some_and(|users| users.has(UserKind::Crowd)) {
         let latency = Step::PeerLatency { delay_ms: CROWD_LATENCY_MS };
         plan.add(coverage.plan(regions::KIND), [(regions::FORMED_AT_MS, latency)]);
+        // A fault could keep a follower from canceling a write that waits at the leader.
+        return plan;
     }
 
     if users.is_some() && random.per_mille(AIMED_AT_WRITES_PER_MILLE) {

@@ -80,7 +80,11 @@ impl Conditions {
                 has_flapping_link: random.per_mille(250),
             };
             // The leader rejects a write that was delayed, and the follower sends it again.
-            let retries = if conditions.is_steady() { 1 } else { 3 };
+            let retries = match conditions.unsteadiness {
+                Unsteadiness::None => 1,
+                Unsteadiness::Steps(_) => 2,
+                Unsteadiness::Jitter(_) | Unsteadiness::Stalls { .. } => 3,
+            };
             if conditions.write_ms_max() + retries * conditions.round_trip_ms_max() <= DEADLINE_MS {
                 return conditions;
             }
@@ -94,7 +98,7 @@ impl Conditions {
 
     /// Whether several clients can take turns with reading and writing one key within their deadline.
     pub(crate) fn is_fast(self) -> bool {
-        self.write_ms_max() < DEADLINE_MS / 12
+        self.write_ms_max() < DEADLINE_MS / 6
     }
 
     pub(crate) fn round_trip_ms_max(self) -> u64 {
@@ -106,6 +110,11 @@ impl Conditions {
             Unsteadiness::Stalls { stall_ms, .. } => stall_ms.min(150),
         };
         2 * (self.latency_ms + HEALTHY_LINKS.delay_ms.1) + extra_ms
+    }
+
+    /// Returns the time that a client of the leader certainly saves.
+    pub(crate) fn forwarding_ms(self) -> u64 {
+        2 * self.latency_ms
     }
 
     /// Returns the time limit of a plain write at a follower. It is forwarded, waits for the log
@@ -183,4 +192,15 @@ impl Conditions {
 /// Returns the multiples of the period between the start of the conditions and `upto_ms`.
 fn starts_of_periods(period_ms: u64, upto_ms: u64) -> impl Iterator<Item = u64> {
     (START_MS.next_multiple_of(period_ms)..upto_ms).step_by(period_ms as usize)
+}
+
+#[test]
+fn every_ordinary_condition_fits_into_the_deadline() {
+    let mut random = Random::new(1);
+    let drawn: Vec<Conditions> = (0..1_000).map(|_| Conditions::draw(&mut random)).collect();
+    for unsteadiness in UNSTEADINESS {
+        assert!(drawn.iter().any(|it| it.unsteadiness == unsteadiness), "{unsteadiness:?}");
+    }
+    assert!(drawn.iter().any(|it| it.latency_ms == 125));
+    assert!(drawn.iter().any(|it| it.sync_ms == 300));
 }

@@ -215,8 +215,8 @@ impl Connection {
         self.env.oracle().record_response(request, &response);
         // After a stall, a node cannot tell a half-close from a client that has gone.
         let meets_stall = self.env.ordinary.is_some_and(|it| it.may_meet_stall(sent_at));
-        if !(half_closes && meets_stall) {
-            self.env.oracle().check_response(request, &response, sent_at);
+        if !(half_closes && meets_stall) || request.is_read() {
+            self.env.oracle().check_response(request, &response, self.last_node, sent_at);
         }
         if stays_open && !half_closes && !self.random.per_mille(self.close_per_mille) {
             self.open = Some(open);

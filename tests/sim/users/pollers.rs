@@ -249,7 +249,7 @@ impl Poller {
             // Connecting has taken until a stall, which may have stopped the release.
             self.env.oracle().allow_leftover(self.recipe.lock(), &self.name);
         } else {
-            self.env.oracle().check_unread_release(hold, sent_at);
+            self.env.oracle().check_unread_release(hold, sent_at, conditions);
         }
     }
 
@@ -380,22 +380,31 @@ impl Poller {
         }
 
         let by_handle = by_handle.expect("each recipe has a release");
-        let sent_at = self.env.now.ms();
-        let response = self.connection.send(&by_handle).await.ok();
-        let is_lost = response.as_ref().is_some_and(|response| self.recipe.is_lost(response));
-        if let Some(hold) = hold.filter(|_| is_lost) {
-            self.env.oracle().check_not_held(hold, sent_at);
-        }
+        // Once a copy may have been applied, a response says nothing about the end of the hold.
+        let mut unreleased = hold;
+        loop {
+            let sent_at = self.env.now.ms();
+            let response = self.connection.send(&by_handle).await.ok();
+            match (unreleased, &response) {
+                (Some(hold), Some(response)) if self.recipe.is_lost(response) => {
+                    self.env.oracle().check_not_held(hold, sent_at);
+                }
+                (Some(hold), Some(response)) if response.is_not_applied() => {
+                    self.env.oracle().check_not_released(hold);
+                }
+                _ => unreleased = None,
+            }
 
-        if self.recipe == Recipe::Lockgate {
-            // lockgate sends its release only once, and reports a failure with the status 200.
-            return is_lost || response.is_some_and(|response| response.json("/err") == "");
-        }
-        if !response.is_some_and(|response| response.is_decided()) {
+            if self.recipe == Recipe::Lockgate {
+                // lockgate sends its release only once, and reports a failure with the status 200.
+                return response
+                    .is_some_and(|it| it.json("/err") == "" || self.recipe.is_lost(&it));
+            }
+            if response.is_some_and(|response| response.is_decided()) {
+                return true;
+            }
             Connection::back_off().await;
-            self.connection.send_until(&by_handle, Response::is_decided).await;
         }
-        true
     }
 
     /// Checks that a read no longer shows a holder whose release is confirmed.

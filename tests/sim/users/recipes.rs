@@ -288,6 +288,16 @@ impl Recipe {
     }
 }
 
+/// Whether the request is one of the standard scripts that a node replaces with a plain write, and its
+/// comparison has succeeded. Otherwise the node also runs the script.
+pub(super) fn is_successful_compare_script(request: &Request, response: &Response) -> bool {
+    let Request::Redis(commands) = request else { return false };
+    let [command] = &commands[..] else { return false };
+    let is_standard =
+        |script: &String| script == COMPARE_AND_DELETE || script == COMPARE_AND_EXPIRE;
+    command.get(1).is_some_and(is_standard) && response.body == "1"
+}
+
 /// Whether the response is an error of lockgate, which reports those with the status 200.
 pub(super) fn is_lockgate_failure(request: &Request, response: &Response) -> bool {
     let Request::Http { target, .. } = request else { return false };

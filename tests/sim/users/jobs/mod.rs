@@ -140,7 +140,9 @@ impl JobProcess {
         if self.has_foreign_cluster && !is_patient {
             connector = self.misrouting(connector, Arc::clone(&is_bound));
         }
+        // A client takes the foreign cluster for a replacement if only that responds for its timeout.
         let has_short_deadline = !is_patient
+            && !self.has_foreign_cluster
             && self.env.ordinary.is_none()
             && self.random.per_mille(SHORT_DEADLINE_PER_MILLE);
         let settings = Arc::new(Settings {

@@ -293,6 +293,10 @@ impl JobRunner {
             self.env.oracle().report(format!("late grant: {} has got a lost lock", job.owner));
         }
         let holds = self.accept_grants(job, &guard, sent_at, ttl_ms)?;
+        if job.variant != Variant::Session && guard.leases()[0].waited_ms == 0 {
+            // The client renews a grant at once if its response has been slow.
+            self.env.oracle().check_duration(sent_at, 2, &"the acquire of a free lock");
+        }
         self.believe(&holds, guard.trust());
         let work: Vec<_> = holds.iter().map(|hold| Work::start(&self.env.oracle, *hold)).collect();
         if work.len() > 1 {
@@ -327,7 +331,7 @@ impl JobRunner {
             Ok(()) => holds.iter().for_each(|hold| self.env.oracle().check_released(*hold)),
             Err(error) => self.env.oracle().check_error(released_at, &error),
         }
-        self.env.oracle().check_duration(released_at, 2, &"a job's release");
+        self.env.oracle().check_duration(released_at, 1, &"a job's release");
 
         // Near the maximum hold time, a client cannot always tell why it has to stop.
         let is_at_max_hold = job.variant == Variant::MaxHold && released_at > sent_at + ttl_ms;

@@ -93,6 +93,14 @@ impl UserOracle {
         }
     }
 
+    /// Checks the response "not applied" to a release, if no earlier copy may have been applied.
+    pub(crate) fn check_not_released(&self, id: HoldId) {
+        let hold = &self.holds[id];
+        if matches!(hold.end, Some((_, EndReason::Released))) && !self.beliefs[&id].is_harmed {
+            self.report(format!("refusals: a release has ended {hold:?}, but was not applied"));
+        }
+    }
+
     /// Checks a response which confirms that the client no longer has its lock.
     pub(crate) fn check_released(&self, id: HoldId) {
         let hold = &self.holds[id];

@@ -31,9 +31,10 @@ impl Leftovers {
 }
 
 impl UserOracle {
-    /// Whether there has been no fault and no leader change since this time.
+    /// Whether there has been no fault and no leader change since this time. Ordinary conditions
+    /// are no fault.
     pub(crate) fn is_calm_since(&self, at: u64) -> bool {
-        lock(&self.run_oracle).calm_since < at
+        lock(&self.run_oracle).calm_since < at || self.ordinary_since(at).is_some()
     }
 
     /// Checks that a job that has finished neither holds a lock nor waits for one.

@@ -8,7 +8,8 @@ use oarlock_core::outcome::EndReason;
 use super::UserOracle;
 use super::holds::HoldId;
 use crate::faults::ordinary::{Conditions, SETTLED_AT_MS};
-use crate::users::recipes::is_lockgate_failure;
+use crate::trace::lock;
+use crate::users::recipes::{is_lockgate_failure, is_successful_compare_script};
 use crate::users::wire::{Request, Response};
 
 /// The most reads and commits in a row that any request needs. Terraform's write has that many.
@@ -16,7 +17,7 @@ const STEPS_MAX: u64 = 4;
 
 impl UserOracle {
     /// Returns the conditions, if a request that was sent at this time has met no others.
-    fn ordinary_since(&self, sent_at: u64) -> Option<Conditions> {
+    pub(super) fn ordinary_since(&self, sent_at: u64) -> Option<Conditions> {
         self.ordinary.filter(|_| sent_at >= SETTLED_AT_MS)
     }
 
@@ -27,25 +28,50 @@ impl UserOracle {
         }
     }
 
-    pub(crate) fn check_response(&self, request: &Request, response: &Response, sent_at: u64) {
+    /// Checks the response of `node` to a request that was sent at `sent_at`.
+    pub(crate) fn check_response(
+        &self,
+        request: &Request,
+        response: &Response,
+        node: u64,
+        sent_at: u64,
+    ) {
         if !response.is_decided() || is_lockgate_failure(request, response) {
             self.check_error(sent_at, &format_args!("{request:?} got {response:?}"));
         }
         // A blocking command waits for other clients.
-        if !request.may_block() {
-            let steps = if request.is_plain() { 1 } else { STEPS_MAX.max(request.commands()) };
-            self.check_duration(sent_at, steps, &format_args!("{request:?}"));
+        if request.may_block() {
+            return;
+        }
+
+        let shown = format_args!("{request:?}");
+        if !request.is_plain() && !is_successful_compare_script(request, response) {
+            self.check_duration(sent_at, STEPS_MAX.max(request.commands()), &shown);
+        } else if lock(&self.run_oracle).leader == Some(node) {
+            self.check_time_limit(sent_at, |it| it.write_ms_max() - it.forwarding_ms(), &shown);
+        } else {
+            self.check_duration(sent_at, 1, &shown);
         }
     }
 
-    /// Checks the time of a request that needs this many reads or commits in a row. If the conditions
-    /// are unsteady, the leader rejects any number of attempts as late, and only the deadline applies.
+    /// Checks the time of a request that needs this many reads or commits in a row.
     pub(crate) fn check_duration(&self, sent_at: u64, steps: u64, request: &dyn Display) {
+        self.check_time_limit(sent_at, |conditions| steps * conditions.write_ms_max(), request);
+    }
+
+    /// If the conditions are unsteady, the leader rejects any number of attempts as late, and only the
+    /// deadline applies.
+    fn check_time_limit(
+        &self,
+        sent_at: u64,
+        limit_ms: impl Fn(Conditions) -> u64,
+        request: &dyn Display,
+    ) {
         let Some(conditions) = self.ordinary_since(sent_at).filter(|it| it.is_steady()) else {
             return;
         };
         self.coverage.reach("a request timed under ordinary conditions");
-        let (took_ms, limit_ms) = (self.now.ms() - sent_at, steps * conditions.write_ms_max());
+        let (took_ms, limit_ms) = (self.now.ms() - sent_at, limit_ms(conditions));
         if took_ms > limit_ms {
             let error = format_args!("{request} took {took_ms} ms, and not at most {limit_ms}");
             self.check_error(sent_at, &error);
@@ -53,10 +79,13 @@ impl UserOracle {
     }
 
     /// Checks that a release has had its effect, although its client has not waited for the reply.
-    pub(crate) fn check_unread_release(&self, id: HoldId, sent_at: u64) {
+    pub(crate) fn check_unread_release(&self, id: HoldId, sent_at: u64, conditions: Conditions) {
         let hold = &self.holds[id];
         let has_ended = match hold.end {
-            Some((_, EndReason::Expired)) => hold.valid_until < self.now.ms(),
+            // The TTL may have expired before the release could arrive.
+            Some((_, EndReason::Expired)) => {
+                hold.valid_until <= sent_at + conditions.write_ms_max()
+            }
             Some(_) => true,
             None => false,
         };
