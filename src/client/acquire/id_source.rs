@@ -39,3 +39,23 @@ impl IdSource {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The earlier request has done the waiting, so the lease may be as old as the retry.
+    #[test]
+    fn wait_in_the_queue_does_not_extend_the_deadline_of_a_possible_retry() {
+        let grant = r#"{"lease_id":"0","lock":"a","mode":"exclusive","owner":"me","token":7,
+            "ttl_ms":10000,"remaining_ms":10000,"waited_ms":60000}"#;
+        let lease: Lease = serde_json::from_str(grant).expect("the grant parses");
+        let sent_at = Duration::from_secs(100);
+        let ttl_ends_at = Some(sent_at + Duration::from_secs(10));
+
+        assert!(IdSource::Generated.lease_deadline(sent_at, &lease).until() > ttl_ends_at);
+        for source in [IdSource::Application, IdSource::Cleanup, IdSource::Resend] {
+            assert!(source.lease_deadline(sent_at, &lease).until() < ttl_ends_at, "{source:?}");
+        }
+    }
+}

@@ -293,6 +293,20 @@ async fn half_close_after_slow_input_is_no_disconnect() {
     assert_eq!(client.read_until_closed().await, ":1\r\n:2\r\n:3\r\n:4\r\n");
 }
 
+/// A second run of the script would deny the release, or end the next lock with the same value.
+#[tokio::test(start_paused = true)]
+async fn release_script_with_unknown_outcome_is_not_run_again() {
+    let node = node();
+    let mut client = node.connect();
+    let release = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
+    client.assert_replies("set k a nx\r\n", "+OK\r\n").await;
+
+    node.solo.delay_commits(Duration::from_secs(10));
+    client
+        .assert_replies(&format!("eval \"{release}\" 1 k a\r\n"), "-ERR the outcome is unknown")
+        .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn pipeline_without_leader_fails_before_client_timeout() {
     let node = node();
