@@ -118,10 +118,15 @@ impl ProcessPauseDetector {
             || self.last_long_pause.load(SeqCst) > checkpoint.last_polled_pause
     }
 
+    /// Whether the process has paused, and the runtime has not polled all sockets since.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.has_paused_since(self.checkpoint())
+    }
+
     /// Records that a fencing token has been granted. Right after a pause, it is ignored: a client may
     /// have disconnected before that grant, although its socket still looks empty.
     pub(crate) fn observe_token(&self, token: Token) {
-        if !self.has_paused_since(self.checkpoint()) {
+        if !self.is_catching_up() {
             self.observed_token.fetch_max(token.0, SeqCst);
         }
     }

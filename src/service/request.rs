@@ -4,11 +4,11 @@
 //! request needs. `gateway::forwarding::cancellation` describes the effects of a cancellation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::ids::Token;
-use tokio::sync::Notify;
+use tokio::sync::SetOnce;
 
 use crate::access::caller::Caller;
 use crate::pause_detector::Checkpoint;
@@ -108,60 +108,37 @@ pub struct Cancellation(Arc<CancellationFlags>);
 /// canceled, as after a disconnect, and whether a response may contain a new grant.
 #[derive(Debug, Default)]
 struct CancellationFlags {
-    is_cancelled: AtomicBool,
-    cancel_signal: Notify,
+    /// Set by the cancellation, to a fencing token that is older than the disconnect.
+    token_at_disconnect: SetOnce<Token>,
     /// A moment before the arrival of the client's latest request.
     before_request: Mutex<Checkpoint>,
-    /// The last moment, since the running requests started, at which no EOF was unread.
-    connected_at: Mutex<Checkpoint>,
     has_possible_grant: AtomicBool,
-    token_at_disconnect: OnceLock<Token>,
 }
 
 impl Cancellation {
     /// Cancels the client's requests. This cannot be undone.
     pub fn cancel(&self) {
-        self.0.is_cancelled.store(true, Ordering::Release);
-        self.0.cancel_signal.notify_waiters();
+        self.cancel_after(Checkpoint::default());
     }
 
     /// Like [`Self::cancel`], for a client that was still connected at `checkpoint`.
     pub fn cancel_after(&self, checkpoint: Checkpoint) {
-        self.0.token_at_disconnect.get_or_init(|| checkpoint.token());
-        self.cancel();
+        // Only the first cancellation counts.
+        let _ = self.0.token_at_disconnect.set(checkpoint.token());
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.0.is_cancelled.load(Ordering::Acquire)
+        self.0.token_at_disconnect.initialized()
     }
 
     /// Completes when the requests are cancelled.
     pub(crate) async fn cancelled(&self) {
-        // Register before checking the flag, so that no cancellation is missed.
-        let cancel_signal = self.0.cancel_signal.notified();
-        if !self.is_cancelled() {
-            cancel_signal.await;
-        }
+        self.0.token_at_disconnect.wait().await;
     }
 
-    /// Records that the client's latest request has arrived after `checkpoint`.
-    pub fn record_request_after(&self, checkpoint: Checkpoint) {
-        *lock(&self.0.before_request) = checkpoint;
-        self.record_connected(checkpoint);
-    }
-
-    /// Returns a moment before the arrival of the client's latest request.
-    pub fn before_request(&self) -> Checkpoint {
-        *lock(&self.0.before_request)
-    }
-
-    /// Records that the connection has read any EOF that had arrived by `checkpoint`.
-    pub fn record_connected(&self, checkpoint: Checkpoint) {
-        *lock(&self.0.connected_at) = checkpoint;
-    }
-
-    pub(crate) fn connected_at(&self) -> Checkpoint {
-        *lock(&self.0.connected_at)
+    /// Gives access to a moment before the arrival of the client's latest request.
+    pub fn before_request(&self) -> MutexGuard<'_, Checkpoint> {
+        self.0.before_request.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a response may contain a new grant. If the connection breaks before the client
@@ -176,8 +153,4 @@ impl Cancellation {
     pub fn take_possible_grant(&self) -> bool {
         self.0.has_possible_grant.swap(false, Ordering::Relaxed)
     }
-}
-
-fn lock(checkpoint: &Mutex<Checkpoint>) -> MutexGuard<'_, Checkpoint> {
-    checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
 }

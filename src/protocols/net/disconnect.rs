@@ -83,7 +83,7 @@ impl Client {
             slot: peer.slot.clone(),
             ..ClientState::default()
         };
-        state.cancellation.record_request_after(peer.connected_after);
+        *state.cancellation.before_request() = peer.connected_after;
         Self(Arc::new(state))
     }
 
@@ -100,8 +100,6 @@ impl Client {
     /// treated as delivered from here on.
     pub(crate) fn start_request(&self) {
         self.0.cancellation.take_possible_grant();
-        // An EOF may be unread right behind the input of these requests.
-        self.0.cancellation.record_connected(self.0.cancellation.before_request());
         self.0.phase.fetch_add(1, Ordering::AcqRel);
         self.0.slot.start_activity();
     }
@@ -202,7 +200,7 @@ impl Client {
 
     /// Whether the latest request may have waited during a pause that outlasts the timeout of any client.
     pub(crate) fn may_have_timed_out(&self) -> bool {
-        self.0.pauses.has_paused_long_since(self.0.cancellation.before_request())
+        self.0.pauses.has_paused_long_since(*self.0.cancellation.before_request())
     }
 
     /// Records the end of the input, which has arrived after `connected_at`.
@@ -212,7 +210,7 @@ impl Client {
         }
 
         // After a process pause, the request may have been in the socket long before its EOF.
-        if is_disconnect || self.0.pauses.has_paused_since(self.0.cancellation.before_request()) {
+        if is_disconnect || self.0.pauses.has_paused_since(*self.0.cancellation.before_request()) {
             self.0.cancellation.cancel_after(connected_at);
         }
         self.0.is_eof.store(true, Ordering::Release);
@@ -244,7 +242,7 @@ pub(crate) struct WatchedStream {
 impl WatchedStream {
     pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
         let arrivals =
-            ArrivalTracker::new(&client.0.pauses, client.0.cancellation.before_request());
+            ArrivalTracker::new(&client.0.pauses, *client.0.cancellation.before_request());
         Self { stream, client, arrivals, idle_since: None, is_mid_request: false }
     }
 
@@ -282,7 +280,7 @@ impl AsyncRead for WatchedStream {
             Ok(()) if !is_eof => {
                 self.idle_since = None;
                 if !std::mem::replace(&mut self.is_mid_request, true) {
-                    self.client.0.cancellation.record_request_after(arrived_after);
+                    *self.client.0.cancellation.before_request() = arrived_after;
                 }
             }
             // An error such as a reset cannot be a half-close, whatever its timing.

@@ -11,6 +11,7 @@
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{Outcome, TxnOpResult};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::pause_detector::{ProcessPauseDetector, wait_for_socket_poll};
@@ -48,45 +49,34 @@ impl<'a> Cancellable<'a> {
         self.cancellation.is_cancelled()
     }
 
-    /// Rule 1: completes when the running attempt of the request must be dropped.
-    ///
-    /// A command by name can wait at the leader, for example behind a busy key, while its retry and
-    /// the next acquire overtake it. Dropping the attempt ends every such wait. An attempt that has
-    /// nothing to wait for is unaffected, because its first poll takes it to the log.
-    ///
-    /// A request with several steps continues, because it would end between two of them. Nothing
-    /// overtakes it: a force release does not wait, and changes of members, credentials and schedules
-    /// take effect in the order of their arrival.
-    pub(crate) fn interruption(
-        self,
-        request: &RpcRequest,
-    ) -> Option<impl Future<Output = ()> + use<'a>> {
-        let has_several_steps = matches!(
-            RequestInfo::of(request).commands,
-            [] | [Command { operation: Operation::ForceRelease { .. }, .. }]
-        );
-        let is_by_name = request.disconnect_policy() == DisconnectPolicy::StopInFlight;
-        (is_by_name && !has_several_steps).then(|| self.cancellation.cancelled())
+    /// Completes when the client has disconnected.
+    pub(crate) async fn cancelled(self) {
+        self.cancellation.cancelled().await;
     }
 
     /// Returns a time up to which the protocol has seen any disconnect of the client. After a pause,
-    /// that requires a short wait, because an EOF may be unread in the socket.
+    /// an EOF may be unread in the socket.
     pub(crate) async fn last_connected_at(self) -> Instant {
         // The time is read first, so that it precedes a pause that starts during the check.
         let started_at = Instant::now();
-        if self.pauses.has_paused_since(self.cancellation.connected_at()) {
+        if self.pauses.is_catching_up() {
             Box::pin(wait_for_socket_poll()).await;
-            // The further writes of a pipeline need no wait. It would keep their backlog from draining.
-            self.cancellation.record_connected(self.pauses.checkpoint());
+        } else if self.has_waited_during_pause() {
+            // The runtime knows of the EOF, so the connection's reader needs only one turn.
+            yield_now().await;
         }
         started_at
+    }
+
+    fn has_waited_during_pause(self) -> bool {
+        self.pauses.has_paused_since(*self.cancellation.before_request())
     }
 
     /// Counts a write that the cancellation has stopped.
     pub(crate) fn count_stopped(&self, is_in_flight: bool) {
         let reason = if is_in_flight {
             LateWriteReason::Interrupted
-        } else if self.pauses.has_paused_since(self.cancellation.before_request()) {
+        } else if self.has_waited_during_pause() {
             LateWriteReason::Paused
         } else {
             LateWriteReason::Disconnected
@@ -145,6 +135,23 @@ impl<'a> Cancellable<'a> {
              without knowing"
         );
     }
+}
+
+/// Rule 1: whether a disconnect drops the running attempt of the request.
+///
+/// A command by name can wait at the leader, for example behind a busy key, while its retry and the
+/// next acquire overtake it. Dropping the attempt ends every such wait. An attempt that has nothing to
+/// wait for is unaffected, because its first poll takes it to the log.
+///
+/// A request with several steps continues, because it would end between two of them. Nothing overtakes
+/// it: a force release does not wait, and changes of members, credentials and schedules take effect in
+/// the order of their arrival.
+pub(crate) fn is_interruptible(request: &RpcRequest) -> bool {
+    let has_several_steps = matches!(
+        RequestInfo::of(request).commands,
+        [] | [Command { operation: Operation::ForceRelease { .. }, .. }]
+    );
+    request.disconnect_policy() == DisconnectPolicy::StopInFlight && !has_several_steps
 }
 
 /// Returns the commands of a request that may have acquired a lock. The response to a single

@@ -35,7 +35,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::Service;
-use crate::gateway::forwarding::cancellation::Cancellable;
+use crate::gateway::forwarding::cancellation::{Cancellable, is_interruptible};
 use crate::identity::accounts::Resource;
 use crate::replicator::{ForwardError, Leadership};
 use crate::request::RequestContext;
@@ -500,17 +500,14 @@ impl Service {
         &self,
         pending: &mut PendingRequest<'_>,
     ) -> Result<RpcResponse, ServiceError> {
-        let interruption = pending.cancellable.and_then(|it| it.interruption(&pending.request));
-        let interrupted = async {
-            match interruption {
-                Some(interruption) => interruption.await,
-                None => std::future::pending().await,
-            }
+        let Some(client) = pending.cancellable.filter(|_| is_interruptible(&pending.request))
+        else {
+            return self.retry_at_leader(pending).await;
         };
         tokio::select! {
             biased;
             result = self.retry_at_leader(pending) => result,
-            () = interrupted => Err(pending.stop()),
+            () = client.cancelled() => Err(pending.stop()),
         }
     }
 
