@@ -7,7 +7,7 @@ use super::jobs::{HELD_LOCK, SCHEDULED_LOCK};
 use super::recipes::Recipe;
 use super::wire::{Request, Response};
 use super::{UserEnv, jwt, queues, sleep_ms};
-use crate::faults::ordinary;
+use crate::faults::ordinary::{self, Conditions};
 use crate::node::admin_token;
 use crate::random::Random;
 
@@ -42,6 +42,8 @@ impl Admin {
 
         let token =
             if self.env.auth_required { self.create_credentials().await } else { String::new() };
+        // A follower that does not know a new credential yet needs further round trips.
+        sleep_ms(self.env.ordinary.map_or(0, Conditions::write_ms_max)).await;
         self.env.access_token.get_or_init(|| token);
     }
 

@@ -114,7 +114,7 @@ impl Request {
 
     /// Whether a node serves it with one read or one commit, whatever other clients do.
     pub(super) fn is_plain(&self) -> bool {
-        const PLAIN: [&str; 4] = ["GET", "SET", "DEL", "DELEX"];
+        const PLAIN: [&str; 3] = ["GET", "SET", "DEL"];
         match self {
             Self::Http { target, .. } => {
                 target.starts_with("POST /v1/locks/") || target.contains(" /v1/leases/")
