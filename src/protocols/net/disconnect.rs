@@ -26,11 +26,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use oarlock_service::access::caller::Caller;
-use oarlock_service::pause_detector::{Checkpoint, ProcessPauseDetector};
+use oarlock_service::pause_detector::ProcessPauseDetector;
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use super::arrivals::ArrivalTracker;
@@ -67,10 +67,8 @@ struct ClientState {
     abort_delays: AtomicUsize,
     /// Set once the client has used a protocol whose clients have only one address.
     has_one_address: AtomicBool,
-    is_eof: AtomicBool,
-    /// Set if the input has ended because the network lost the connection.
-    is_lost: AtomicBool,
-    eof_signal: Notify,
+    /// Set at the end of the input, with the error that has ended it, if any.
+    eof: SetOnce<Option<io::ErrorKind>>,
     cancellation: Cancellation,
     pauses: Arc<ProcessPauseDetector>,
     slot: ConnectionSlot,
@@ -154,21 +152,17 @@ impl Client {
     }
 
     pub(crate) fn is_eof(&self) -> bool {
-        self.0.is_eof.load(Ordering::Acquire)
+        self.0.eof.initialized()
     }
 
     /// Whether the client itself has ended the connection. After a keep-alive timeout, it may
-    /// instead be on its way to another node.
+    /// instead be on its way to another node. A process that exits with unread data causes a reset.
     pub(crate) fn has_closed(&self) -> bool {
-        self.is_eof() && !self.0.is_lost.load(Ordering::Acquire)
+        matches!(self.0.eof.get(), Some(None | Some(io::ErrorKind::ConnectionReset)))
     }
 
     pub(crate) async fn wait_for_eof(&self) {
-        // Register before checking the flag, so that an EOF right after the check is not missed.
-        let eof_signal = self.0.eof_signal.notified();
-        if !self.is_eof() {
-            eof_signal.await;
-        }
+        self.0.eof.wait().await;
     }
 
     /// Cancels all requests of this client, which will read no more responses.
@@ -201,20 +195,6 @@ impl Client {
     /// Whether the latest request may have waited during a pause that outlasts the timeout of any client.
     pub(crate) fn may_have_timed_out(&self) -> bool {
         self.0.pauses.has_paused_long_since(*self.0.cancellation.before_request())
-    }
-
-    /// Records the end of the input, which has arrived after `connected_at`.
-    fn record_eof(&self, is_disconnect: bool, connected_at: Checkpoint) {
-        if self.is_eof() {
-            return;
-        }
-
-        // After a process pause, the request may have been in the socket long before its EOF.
-        if is_disconnect || self.0.pauses.has_paused_since(*self.0.cancellation.before_request()) {
-            self.0.cancellation.cancel_after(connected_at);
-        }
-        self.0.is_eof.store(true, Ordering::Release);
-        self.0.eof_signal.notify_waiters();
     }
 }
 
@@ -254,6 +234,23 @@ impl WatchedStream {
     pub(crate) fn expect_request(&mut self) {
         self.is_mid_request = false;
     }
+
+    /// Records the end of the input, and cancels the requests unless it is a half-close.
+    fn record_eof(&self, error: Option<io::ErrorKind>) {
+        let ClientState { eof, pauses, cancellation, .. } = &*self.client.0;
+        if eof.initialized() {
+            return;
+        }
+
+        // A client that only half-closes does so right after its request, and still reads the response.
+        // After a process pause, the request may have been in the socket long before its EOF.
+        let is_late =
+            self.idle_since.is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WINDOW);
+        if error.is_some() || is_late || pauses.has_paused_since(*cancellation.before_request()) {
+            cancellation.cancel_after(self.arrivals.empty_at());
+        }
+        let _ = eof.set(error);
+    }
 }
 
 impl AsyncRead for WatchedStream {
@@ -272,40 +269,23 @@ impl AsyncRead for WatchedStream {
             return Poll::Pending;
         };
 
-        let arrived_after = self.arrivals.empty_at();
-
         // A read of no bytes means EOF, unless the buffer had no space for any.
         let is_eof = capacity > 0 && buffer.remaining() >= capacity;
         match result {
             Ok(()) if !is_eof => {
                 self.idle_since = None;
                 if !std::mem::replace(&mut self.is_mid_request, true) {
-                    *self.client.0.cancellation.before_request() = arrived_after;
+                    *self.client.0.cancellation.before_request() = self.arrivals.empty_at();
                 }
             }
-            // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
-                // A process that exits with unread data resets its connection. Any other error
-                // means that the network lost the client. It may reconnect, so its waiter keeps the
-                // full grace period.
-                if error.kind() != io::ErrorKind::ConnectionReset {
-                    self.client.0.is_lost.store(true, Ordering::Release);
-                }
-                let is_disconnect = true;
-                self.client.record_eof(is_disconnect, arrived_after);
+                self.record_eof(Some(error.kind()));
                 return Poll::Ready(Err(error));
             }
             // A TLS client may close without `close_notify`, which is reported as `UnexpectedEof`.
             // Treating that as a normal EOF is safe: no request is delimited by EOF, so a truncated
             // request is still detected.
-            Ok(()) | Err(_) => {
-                // A client that only half-closes does so right after its request, and still reads
-                // the response. A later EOF is a disconnect.
-                let is_disconnect = self
-                    .idle_since
-                    .is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WINDOW);
-                self.client.record_eof(is_disconnect, arrived_after);
-            }
+            Ok(()) | Err(_) => self.record_eof(None),
         }
         Poll::Ready(Ok(()))
     }

@@ -26,7 +26,7 @@ use crate::telemetry::observer::{LateWriteReason, Observer};
 /// Handles a client's disconnect during one write.
 #[derive(Clone, Copy)]
 pub(crate) struct Cancellable<'a> {
-    cancellation: &'a Cancellation,
+    pub(super) cancellation: &'a Cancellation,
     pauses: &'a ProcessPauseDetector,
     observer: &'a dyn Observer,
 }
@@ -42,16 +42,6 @@ impl<'a> Cancellable<'a> {
         let cancellation = context.cancellation()?;
         let stops = request.disconnect_policy() != DisconnectPolicy::Continue;
         stops.then_some(Self { cancellation, pauses, observer })
-    }
-
-    /// Rule 1: whether the request must not be sent.
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.cancellation.is_cancelled()
-    }
-
-    /// Completes when the client has disconnected.
-    pub(crate) async fn cancelled(self) {
-        self.cancellation.cancelled().await;
     }
 
     /// Returns a time up to which the protocol has seen any disconnect of the client. After a pause,
@@ -98,7 +88,7 @@ impl<'a> Cancellable<'a> {
 
         // The client is still connected, but it may disconnect before it reads the response. Record
         // the possible grant, so that the protocol can report it as undelivered in that case.
-        if !self.is_cancelled() {
+        if !self.cancellation.is_cancelled() {
             self.cancellation.record_possible_grant();
             return Vec::new();
         }

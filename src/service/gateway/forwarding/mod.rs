@@ -121,7 +121,7 @@ impl PendingRequest<'_> {
     /// Whether the next attempt must not be sent. The attach that resumes an acquire is always
     /// sent, because a lease that was granted has to be found and released.
     fn is_cancelled(&self) -> bool {
-        self.resumed.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
+        self.resumed.is_none() && self.cancellable.is_some_and(|it| it.cancellation.is_cancelled())
     }
 
     /// Returns the error of a request that a disconnect has stopped, and counts it.
@@ -507,7 +507,7 @@ impl Service {
         tokio::select! {
             biased;
             result = self.retry_at_leader(pending) => result,
-            () = client.cancelled() => Err(pending.stop()),
+            () = client.cancellation.cancelled() => Err(pending.stop()),
         }
     }
 
