@@ -180,7 +180,7 @@ impl Process {
 
         let stop = params.stop.clone();
         let (node, exit) = (Arc::default(), Arc::default());
-        let process = Self { runtime, host, stop, node, exit, clock };
+        let process = Self { runtime, host, node, stop, exit, clock };
         let (running, exit) = (Arc::clone(&process.node), Arc::clone(&process.exit));
         let on_start = Box::new(move |node: &mut Node, _serving| {
             node.parts.service.set_break_glass(Some(admin_token().hash()));

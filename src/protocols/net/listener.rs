@@ -127,7 +127,7 @@ async fn accept_connections(
         };
         match accepted {
             Ok(accepted) => {
-                spawn_connection(&mut tasks, accepted, &backlog, &protocol, &limits, &stopping)
+                spawn_connection(&mut tasks, accepted, &backlog, &protocol, &limits, &stopping);
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");

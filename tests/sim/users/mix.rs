@@ -66,6 +66,7 @@ impl UserKind {
 
 /// The users of one run, and their common settings.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is drawn separately")]
 pub(crate) struct UserMix {
     kinds: Vec<UserKind>,
     pub(crate) auth_required: bool,
@@ -84,9 +85,8 @@ impl UserMix {
         if breadth == Breadth::Wide {
             kinds.retain(|kind| match kind {
                 UserKind::PatientJobs => random.per_mille(PATIENT_JOBS_PER_MILLE),
-                UserKind::Visitors => random.per_mille(400),
+                UserKind::Visitors | UserKind::Overwriters => random.per_mille(400),
                 UserKind::Crowd => false,
-                UserKind::Overwriters => random.per_mille(400),
                 UserKind::Jobs | UserKind::Pollers | UserKind::Writers | UserKind::Scripts => true,
             });
         }

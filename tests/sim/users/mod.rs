@@ -80,6 +80,7 @@ const HASTY_PER_MILLE: u64 = 500;
 
 /// What all users of a run share.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is drawn separately")]
 struct UserEnv {
     now: Now,
     net: Net,

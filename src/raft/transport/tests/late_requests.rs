@@ -88,11 +88,11 @@ async fn leader_rejects_only_delayed_write_by_name() {
 #[tokio::test]
 async fn write_by_name_starts_although_its_cancellation_follows_at_once() {
     let node = Node::start(2).await;
-    let (started, mut starts) = mpsc::unbounded_channel();
+    let (started, mut starts) = mpsc::channel(4);
     let handler = move |_, request: RpcRequest| {
         let started = started.clone();
         let call = async move {
-            started.send(request).expect("the test is running");
+            started.try_send(request).expect("the channel has room");
             Err(ServiceError::NotUpgraded)
         };
         call.boxed()
