@@ -94,12 +94,13 @@ pub trait Platform {
 
     // This process
 
-    /// Returns true if [`Self::adopt_orphans`] works. In the fallback, an orphan becomes a child of
-    /// process 1, and nothing shows where it came from.
-    fn can_adopt_orphans(&self) -> bool;
-
-    /// Makes this process the parent of each descendant whose own parent exits.
+    /// Asks the system to make this process the parent of each descendant whose own parent exits.
+    /// The fallback cannot, and a seccomp filter or an emulator may deny it on Linux.
     fn adopt_orphans(&self);
+
+    /// Returns true if [`Self::adopt_orphans`] has succeeded in this process. Otherwise an orphan
+    /// becomes a child of process 1, and nothing shows where it came from.
+    fn adopts_orphans(&self) -> bool;
 
     /// Sets the [`Process::name`] of this process. The fallback does nothing, because there the name is
     /// the first argument, which only the parent can choose.

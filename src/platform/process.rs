@@ -33,7 +33,7 @@ impl Process {
 pub enum ProcessHandle {
     /// A pidfd, which never refers to a later process with the same id.
     #[cfg(target_os = "linux")]
-    File(std::os::fd::OwnedFd),
+    File(std::os::fd::OwnedFd, Pid),
     /// Used if the kernel has no `pidfd_open`, or no file descriptor is available.
     Id(Pid),
 }
@@ -42,7 +42,11 @@ impl ProcessHandle {
     pub fn send(&self, signal: Signal) -> Result<()> {
         match self {
             #[cfg(target_os = "linux")]
-            Self::File(file) => rustix::process::pidfd_send_signal(file, signal),
+            Self::File(file, pid) => match rustix::process::pidfd_send_signal(file, signal) {
+                result @ (Ok(()) | Err(rustix::io::Errno::SRCH)) => result,
+                // A seccomp filter may deny this call although it allows `pidfd_open`.
+                Err(_) => kill_process(*pid, signal),
+            },
             Self::Id(pid) => kill_process(*pid, signal),
         }
     }

@@ -3,8 +3,8 @@
 //! Signalling a process group is not enough, because a command can start processes in new groups or
 //! daemonize them. The tree is therefore derived from the parents in the system's process table.
 //!
-//! A process whose parent exits would drop out of that tree. On Linux, the root adopts it. On other
-//! systems, each scan recognizes such an orphan if an earlier scan saw it in the tree, or if it is
+//! A process whose parent exits would drop out of that tree. On Linux, the root adopts it. Where
+//! it cannot, each scan recognizes such an orphan if an earlier scan saw it in the tree, or if it is
 //! in the process group of the command or of a member. That misses a daemon which left the group
 //! and lost its parent between two scans, so [`warn_of_untracked_orphans`] tells the user.
 //!
@@ -107,7 +107,7 @@ impl ProcessTree {
     /// Records the current members, so that they remain members if their parents exit. Does nothing
     /// on a system that adopts orphans.
     pub(super) fn track_members(&mut self) {
-        if !platform().can_adopt_orphans() {
+        if !platform().adopts_orphans() {
             self.scan();
         }
     }
@@ -118,7 +118,7 @@ impl ProcessTree {
         let mut processes = platform().processes();
 
         // A failed scan must not erase the tracked members.
-        if !platform().can_adopt_orphans() && !processes.is_empty() {
+        if !platform().adopts_orphans() && !processes.is_empty() {
             self.attach_orphans(&mut processes);
         }
         processes
@@ -386,10 +386,10 @@ impl ProcessTree {
 
 /// Warns that a command which was stopped may have left daemons that no scan could find.
 pub(super) fn warn_of_untracked_orphans() {
-    if !platform().can_adopt_orphans() {
+    if !platform().adopts_orphans() {
         log_line(
-            "if the command started a daemon, it may still be running; only on Linux can `oarlock \
-             run` find a process that has left its parent and its process group",
+            "if the command started a daemon, it may still be running; this system does not let \
+             `oarlock run` adopt a process that has left its parent and its process group",
         );
     }
 }

@@ -39,12 +39,14 @@ impl RunSetup {
         let children = Children::new()
             .map_err(|error| CliError::node(format!("cannot monitor child processes: {error}")))?;
 
+        // If the watchdog is killed, this process has to find and stop the command.
+        platform().adopt_orphans();
+
         // Children that this process already has, as after an `exec` by a shell, do not belong to
-        // the command. An empty list means that listing failed, which is fatal where scans are the
-        // only way to follow orphans.
+        // the command. An empty list means that listing failed.
         let earlier_processes = EarlierProcesses::scan();
         if earlier_processes.listed.is_empty() {
-            if !platform().can_adopt_orphans() {
+            if !platform().is_linux() {
                 return Err(CliError::node(
                     "cannot list processes with /bin/ps, so the command could not be supervised",
                 ));
@@ -55,8 +57,6 @@ impl RunSetup {
             );
         }
 
-        // If the watchdog is killed, this process has to find and stop the command.
-        platform().adopt_orphans();
         let watchdog = WatchdogProcess::start().map_err(|error| {
             CliError::node(format!("cannot start the watchdog process: {error}"))
         })?;

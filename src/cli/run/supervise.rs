@@ -415,7 +415,7 @@ impl<'a> Supervisor<'a> {
         self.permission_warning.warn_once(&self.tree.kill());
 
         // The watchdog scans more often, so it may be waiting for an orphan that only it knows.
-        if self.has_watchdog && !platform().can_adopt_orphans() {
+        if self.has_watchdog && !platform().adopts_orphans() {
             self.setup.watchdog.send_command(WatchdogCommand::Kill).await;
         }
         self.kill_at = Some(since_boot() + KILL_INTERVAL);

@@ -292,7 +292,7 @@ impl Watchdog {
 
     async fn on_last_child_reaped(&mut self) -> ControlFlow<()> {
         // Where orphans are adopted, a process without children has no descendants either.
-        if platform().can_adopt_orphans() {
+        if platform().adopts_orphans() {
             return self.on_empty_tree().await;
         }
 

@@ -68,17 +68,15 @@ async fn dial(address: &str, address_offset: usize) -> Result<TcpStream, String>
     connect_step("connecting", connect_any(&addresses, TcpStream::connect)).await
 }
 
-/// Disables Nagle's algorithm and enables dead peer detection.
-fn tune(stream: &TcpStream) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables dead peer detection, as far as the system allows. Some
+/// kernels, such as WSL 1, and some sandboxes reject an option. The connection works without it.
+fn tune(stream: &TcpStream) {
     use rustix::net::sockopt;
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-
-    // Some kernels, such as WSL 1, lack this option. The probes still detect a dead peer.
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_socket_keepalive(stream, true);
+    let _ = sockopt::set_tcp_keepidle(stream, PROBE_AFTER);
+    let _ = sockopt::set_tcp_keepintvl(stream, PROBE_EVERY);
     let _ = platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS);
-    Ok(())
 }
 
 /// Whether the host is a literal non-loopback IP address. Does not resolve names.
@@ -173,7 +171,7 @@ impl Identity {
 
         let mut stream =
             dial(first_hop, address_offset).await.map_err(|reason| self.first_hop_error(reason))?;
-        tune(&stream).map_err(not_applied)?;
+        tune(&stream);
 
         // A host name may resolve to any address, so check the actual peer.
         let peer = stream.peer_addr().map_err(not_applied)?.ip();

@@ -82,12 +82,13 @@ impl Platform for Linux {
         processes::usage(pid)
     }
 
-    fn can_adopt_orphans(&self) -> bool {
-        true
+    fn adopt_orphans(&self) {
+        // `adopts_orphans` reads the result back from the kernel.
+        let _ = process::set_child_subreaper(Some(process::getpid()));
     }
 
-    fn adopt_orphans(&self) {
-        let _ = process::set_child_subreaper(Some(process::getpid()));
+    fn adopts_orphans(&self) -> bool {
+        matches!(process::child_subreaper(), Ok(Some(_)))
     }
 
     fn set_process_name(&self, name: &str) {

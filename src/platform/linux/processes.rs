@@ -24,8 +24,10 @@ pub(super) fn list() -> Vec<Process> {
 }
 
 pub(super) fn may_be_hidden() -> bool {
+    // Without the list of mounts, nothing proves that all processes are shown.
+    let Some(mounts) = read_file("self", "mounts") else { return true };
+
     // The kernel lists this option only if it hides anything.
-    let mounts = read_file("self", "mounts").unwrap_or_default();
     mounts.lines().any(|mount| mount.contains(" /proc proc ") && mount.contains("hidepid="))
 }
 
@@ -40,7 +42,7 @@ pub(super) fn is_waiting_for_child(pid: Pid) -> bool {
 
 pub(super) fn open(pid: Pid, start: Option<&str>) -> Option<ProcessHandle> {
     let handle = match pidfd_open(pid, PidfdFlags::empty()) {
-        Ok(file) => ProcessHandle::File(file),
+        Ok(file) => ProcessHandle::File(file, pid),
         Err(Errno::SRCH) => return None,
         Err(_) => ProcessHandle::Id(pid),
     };

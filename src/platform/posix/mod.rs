@@ -91,11 +91,11 @@ impl Platform for Posix {
         None
     }
 
-    fn can_adopt_orphans(&self) -> bool {
+    fn adopt_orphans(&self) {}
+
+    fn adopts_orphans(&self) -> bool {
         false
     }
-
-    fn adopt_orphans(&self) {}
 
     fn set_process_name(&self, _name: &str) {}
 

@@ -26,6 +26,8 @@ mod prove;
 mod random_pipelines;
 pub(crate) mod run;
 mod run_process_tree;
+#[cfg(target_os = "linux")]
+mod run_restricted;
 mod run_terminal;
 mod shared_cluster_operations;
 mod standby;
