@@ -4,6 +4,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use nix::sys::signal::SigSet;
 use oarlock_platform::platform;
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{self, SignalKind};
@@ -45,6 +46,13 @@ impl Signals {
         })
         .await
     }
+}
+
+/// Clears the inherited signal mask of this thread, and so of the processes that it starts. A
+/// blocked SIGTERM would hide a cancellation, and a blocked SIGCHLD the exit of a child.
+pub(super) fn unblock_all() {
+    // The call fails only for an invalid argument.
+    let _ = SigSet::all().thread_unblock();
 }
 
 pub(super) fn is_termination(signal: Signal) -> bool {

@@ -77,7 +77,7 @@ use crate::cli::flags::mode::ModeArgs;
 use crate::cli::flags::parsers;
 use crate::cli::flags::parsers::key_value;
 use crate::cli::output::time_format::compact;
-use crate::cli::signals::Signals;
+use crate::cli::signals::{self, Signals};
 use crate::cli::{CliError, note};
 
 use acquire::AcquireContext;
@@ -329,6 +329,7 @@ impl RunArgs {
 /// Runs the command under the locks. The command's exit status, even 0, is returned as an error
 /// without a message.
 pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), CliError> {
+    signals::unblock_all();
     args.validate()?;
     // The command is told to stop this long before its lease would expire.
     let stop_before = args.stop_before()?;

@@ -1,4 +1,5 @@
-//! Tests `oarlock run` on a host that denies a system call, as a sandbox or an emulator does.
+//! Tests `oarlock run` on a host that denies a system call, as a sandbox or an emulator does, and
+//! with a signal mask that it inherits from its caller.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -85,4 +86,17 @@ fn client_connects_without_socket_options() {
     let (code, why) =
         code_of(&mut run_without("setsockopt", cluster.api(1), &["run/no-options"], "exit 3"));
     assert_eq!(code, Some(3), "{why}");
+}
+
+#[test]
+fn inherited_signal_mask_does_not_hide_cancellation() {
+    let cluster = Cluster::shared();
+    let mut wrapper = with_default_signals("env");
+    wrapper.args(["--block-signal", env!("CARGO_BIN_EXE_oarlock"), "run", "run/masked", "--"]);
+    wrapper.args(["sh", "-c", "echo $$ > masked; exec sleep 60"]).current_dir(cluster.dir.path());
+    let mut wrapper = wrapper.env("OARLOCK_ENDPOINTS", cluster.api(1)).spawn().expect("a process");
+    pid(&cluster.dir.path().join("masked"));
+
+    signal(&wrapper, "-TERM");
+    assert_eq!(wrapper.wait().expect("the process exits").signal(), Some(15));
 }
