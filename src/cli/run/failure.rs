@@ -93,8 +93,7 @@ impl Failure {
         } else if let Some(signal) = exit.status.signal() {
             (WorkResult::Stopped, format!("the command was killed by signal {signal}"))
         } else if exit.status.success() {
-            // The exit code may be that of a signal handler.
-            return exit.was_interrupted.then(|| Self::stopped("the command was interrupted"));
+            return None;
         } else {
             let code = exit.status.code().unwrap_or(1);
             // A shell whose child is killed by signal N exits with 128 + N.
@@ -301,7 +300,6 @@ mod tests {
             (CommandExit { cause: ExitCause::Lost, ..success }, true),
             (CommandExit { cause: ExitCause::Lost, was_canceled: true, ..success }, false),
             (CommandExit { was_signalled: true, ..success }, true),
-            (CommandExit { was_interrupted: true, ..success }, false),
             (CommandExit { was_interrupted: true, ..exit_with(1 << 8) }, true),
             (CommandExit { was_signalled: true, was_canceled: true, ..success }, false),
             (CommandExit { was_signalled: true, gave_way: true, ..success }, false),

@@ -58,7 +58,7 @@ pub(super) struct CommandExit {
     pub(super) was_signalled: bool,
     /// A termination signal from outside was forwarded to the command, whatever `cause` says.
     pub(super) was_canceled: bool,
-    /// The command got Ctrl-C while it had the terminal. It may have continued, as `psql` does.
+    /// The command got Ctrl-C while it had the terminal, and has not exited with 0.
     pub(super) was_interrupted: bool,
     /// The command was stopped by `--give-way`.
     pub(super) gave_way: bool,
@@ -300,6 +300,8 @@ impl<'a> Supervisor<'a> {
     /// which must not continue its work after the lock is released.
     fn on_exit(&mut self, status: ExitStatus) {
         self.exit_status = Some(status);
+        // A command that handles Ctrl-C and exits with 0 has succeeded, as in a shell.
+        self.is_interrupted &= !status.success();
         if self.is_finished() {
             return;
         }

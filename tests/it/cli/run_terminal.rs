@@ -45,17 +45,22 @@ fn command_can_read_from_terminal() {
 }
 
 #[test]
-fn ctrl_c_after_prompt_stops_command_despite_exit_code_0() {
+fn handled_ctrl_c_is_stop_unless_exit_code_is_0() {
     let cluster = Cluster::shared();
-    let command = "trap \"exit 0\" INT; read line; echo $$ > command; while :; do sleep 0.05; done";
-    let script = format!("$OARLOCK run run/interrupted --lock-delay 5m -- sh -c '{command}'");
-    let mut terminal = start_in_terminal(&cluster, &script);
-    type_keys(&mut terminal, "yes\n");
-    pid(&cluster.dir.path().join("command"));
+    for code in [0, 1] {
+        let command = format!(
+            "trap \"exit {code}\" INT; read line; echo $$ > {code}; while :; do sleep 0.05; done"
+        );
+        let script =
+            format!("$OARLOCK run run/handled-{code} --lock-delay 5m -- sh -c '{command}'");
+        let mut terminal = start_in_terminal(&cluster, &format!("exec {script}"));
+        type_keys(&mut terminal, "yes\n");
+        pid(&cluster.dir.path().join(code.to_string()));
 
-    type_keys(&mut terminal, "\x03");
-    let shown = final_screen(terminal);
-    assert!(shown.contains("run/interrupted is in lock-delay"), "{shown}");
+        type_keys(&mut terminal, "\x03");
+        let shown = final_screen(terminal);
+        assert_eq!(shown.contains("is in lock-delay"), code != 0, "{shown}");
+    }
 }
 
 #[test]
