@@ -75,9 +75,6 @@ pub trait Platform {
     /// `ProtectProc` hide those that this process may not trace, such as a program with a file capability.
     fn may_hide_processes(&self) -> bool;
 
-    /// Returns the process group of a process, or `None` if the group is outside this container.
-    fn process_group(&self, pid: Pid) -> Option<Pid>;
-
     /// Whether a process is blocked until one of its children exits. The result is false if that
     /// is unknown, as for a process of another user, and always in the fallback.
     fn is_waiting_for_child(&self, pid: Pid) -> bool;

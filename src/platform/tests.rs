@@ -24,7 +24,6 @@ fn process_list_describes_child() {
     let process = find().expect("the child is listed");
     assert_eq!((process.parent, process.group), (getpid().as_raw_pid(), process.id()));
     assert!(process.name.ends_with("sh") && !process.is_dead, "{process:?}");
-    assert_eq!(platform().process_group(pid), Some(pid));
     assert_eq!(find(), Some(process.clone()), "the start time is stable");
 
     let handle = platform().open_process(pid, Some(&process.start)).expect("the process opens");

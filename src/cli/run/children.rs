@@ -20,11 +20,10 @@ impl Children {
         Ok(Self { sigchld: signal(SignalKind::child())?, is_end_reported: true })
     }
 
-    /// Waits for the next child that exits or stops. Returns `None` once when the last child has
-    /// been reaped.
+    /// Waits for the next child that exits. Returns `None` once when the last child has been reaped.
     pub(super) async fn next(&mut self) -> Option<(Pid, WaitStatus)> {
         loop {
-            match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+            match wait(WaitOptions::NOHANG) {
                 Ok(Some(child)) => {
                     self.is_end_reported = false;
                     return Some(child);

@@ -6,18 +6,17 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use oarlock_client::wire::Wanted;
 use oarlock_client::{LockGuard, Loss, Trust, since_boot};
 use oarlock_platform::{ProcessHandle, platform};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitStatus, kill_current_process_group, kill_process_group};
-use tokio::signal::unix::{self, SignalKind, signal};
+use rustix::process::{Pid, Signal, WaitStatus, getpid};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
 use crate::cli::run::process_tree::{POLL_INTERVAL, ProcessTree, warn_of_untracked_orphans};
 use crate::cli::run::setup::{BRIEF_WAIT, RunSetup, requests_termination};
+use crate::cli::run::terminal::JobControl;
 use crate::cli::run::watchdog::{KILL_INTERVAL, PermissionWarning, sleep_until_optional};
 use crate::cli::run::watchdog_ipc::{Deadlines, WatchdogCommand, WatchdogReport};
 use crate::cli::run::{LOST, OnLost, RunArgs, log_line};
@@ -33,9 +32,6 @@ const KILL_BEFORE_MAX: Duration = Duration::from_secs(2);
 const SLOW_KILL_BEFORE_MAX: Duration = Duration::from_secs(5);
 /// The raw wait status for exit code 1, used if the command's status is unknown.
 const UNKNOWN_STATUS: i32 = 1 << 8;
-/// The signals by which a terminal suspends a process: Ctrl-Z, and a read or write from the
-/// background.
-const JOB_CONTROL_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// The cause of the command's exit: the command itself, a lost lock, or `--at-most`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +66,7 @@ pub(super) struct Supervisor<'a> {
     args: &'a RunArgs,
     pub(super) setup: RunSetup,
     stop_before: Duration,
-    /// Receives the SIGCONT with which a shell resumes this process.
-    resumptions: unix::Signal,
+    job_control: Option<JobControl>,
     command_pid: Pid,
     /// `None` if the command had already exited when the watchdog reported its start.
     command_handle: Option<ProcessHandle>,
@@ -115,11 +110,8 @@ impl<'a> Supervisor<'a> {
         lock: &LockGuard,
         variables: Vec<(OsString, OsString)>,
     ) -> Result<Self, CliError> {
-        // A termination signal that has already arrived prevents the start. SIGCONT is watched for
-        // job control: it shows that the shell has resumed this process.
+        // A termination signal that has already arrived prevents the start.
         setup.check_interrupted()?;
-        let resumptions = signal(SignalKind::from_raw(Signal::CONT.as_raw()))
-            .map_err(|error| CliError::node(format!("cannot install a signal handler: {error}")))?;
 
         // The deadlines precede the start, so that the command never runs without them. With
         // `--on-lost warn`, the command may outlive its lock, and the watchdog gets none. A lease
@@ -138,10 +130,10 @@ impl<'a> Supervisor<'a> {
         Ok(Self {
             // The watchdog is the root of the tree, and also leads the command's process group.
             tree: ProcessTree::below(setup.watchdog.pid, setup.watchdog.pid),
+            job_control: JobControl::new(getpid(), setup.watchdog.pid),
             args,
             setup,
             stop_before,
-            resumptions,
             command_pid,
             // `None`: there is no start time from a process scan to check the id against.
             command_handle: platform().open_process(command_pid, None),
@@ -187,7 +179,7 @@ impl<'a> Supervisor<'a> {
                 // the lease deadline.
                 biased;
                 report = self.setup.watchdog.next(), if self.has_watchdog => match report {
-                    Some(WatchdogReport::Paused(signal)) => self.on_pause(signal).await,
+                    Some(WatchdogReport::Paused) => self.on_pause().await,
                     Some(WatchdogReport::HungUp) => self.on_hang_up().await,
                     Some(report) => self.on_report(&report),
                     None => self.on_watchdog_exit(lock).await,
@@ -225,8 +217,10 @@ impl<'a> Supervisor<'a> {
             warn_of_untracked_orphans();
         }
 
-        // Only the watchdog can return the terminal, so it has to do that before it exits.
-        let had_terminal = self.return_terminal().await;
+        let had_terminal = self.job_control.as_ref().is_some_and(JobControl::command_has_terminal);
+        if let Some(job_control) = &self.job_control {
+            job_control.return_terminal();
+        }
         self.setup.watchdog.send_command(WatchdogCommand::Done).await;
 
         CommandExit {
@@ -279,9 +273,8 @@ impl<'a> Supervisor<'a> {
             WatchdogReport::Ready
             | WatchdogReport::Started(_)
             | WatchdogReport::NotStarted(..)
-            | WatchdogReport::TerminalReturned
             | WatchdogReport::HungUp
-            | WatchdogReport::Paused(_) => {}
+            | WatchdogReport::Paused => {}
         }
     }
 
@@ -290,7 +283,6 @@ impl<'a> Supervisor<'a> {
     fn on_child_event(&mut self, child: Option<(Pid, WaitStatus)>) {
         if let Some((pid, status)) = child
             && pid == self.command_pid
-            && !status.stopped()
         {
             self.on_exit(ExitStatus::from_raw(status.as_raw()));
         }
@@ -540,72 +532,14 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Implements job control for a suspended command.
-    ///
-    /// If the command stopped because it needs the terminal and this process has it, the terminal
-    /// is handed over. Otherwise this process suspends itself too, so that the parent shell regains
-    /// control.
-    ///
-    /// The command keeps the terminal. If a later stage of the pipeline, such as `less`, then reads
-    /// from it, the kernel suspends the job, and the lock is lost unless the user resumes it in time.
-    async fn on_pause(&mut self, signal_number: i32) {
-        // SIGSTOP does not come from the terminal, so its sender has to resume the command.
-        let mut signals = JOB_CONTROL_SIGNALS.into_iter();
-        let Some(signal) = signals.find(|signal| signal.as_raw() == signal_number) else { return };
-        // Without a terminal, there is no shell to return control to.
-        let Some(terminal) = &self.setup.terminal else { return };
-
-        // SIGTSTP is Ctrl-Z. The other two signals mean that the command used the terminal from the
-        // background.
-        let mut needs_terminal = signal != Signal::TSTP;
-        // The watchdog can report such a signal twice: when it receives the signal itself, and when
-        // the command is suspended. By the second report, the command's group may already have the
-        // terminal.
-        let command_group = self.setup.watchdog.pid;
-        let is_available = terminal.is_foreground() || terminal.is_foreground_group(command_group);
-        if !needs_terminal || !is_available {
-            // A command that has the terminal gets it back when it resumes.
-            needs_terminal |= self.return_terminal().await;
-
-            // Execution pauses here until the shell resumes this process. The kernel ignores the
-            // signal in an orphaned process group, which no shell could resume, hence the timeout.
-            let _ = kill_current_process_group(signal);
-            let _ = timeout(BRIEF_WAIT, self.resumptions.recv()).await;
-        }
-
-        // The SIGCONT below also ends the suspensions that have been reported meanwhile.
-        while let Some(Some(report)) = self.setup.watchdog.next().now_or_never() {
-            self.on_report(&report);
-        }
-
-        // Resume the command. It runs in the process group that the watchdog leads.
-        if needs_terminal && let Some(terminal) = &self.setup.terminal {
-            terminal.pass_to(command_group);
-        }
-        let _ = kill_process_group(command_group, Signal::CONT);
-    }
-
-    /// Takes the terminal back from the command's process group, and returns true if that group had
-    /// it. The watchdog does this, because only a member of the foreground group can pass the
-    /// terminal on.
-    async fn return_terminal(&mut self) -> bool {
-        let Some(terminal) = &self.setup.terminal else { return false };
-        let command_group = self.setup.watchdog.pid;
-        if !self.has_watchdog || !terminal.is_foreground_group(command_group) {
-            return false;
-        }
-
-        // Other reports can precede the confirmation, and must not be dropped.
-        self.setup.watchdog.send_command(WatchdogCommand::ReturnTerminal).await;
-        let confirmation = async {
-            loop {
-                match self.setup.watchdog.next().await {
-                    Some(WatchdogReport::TerminalReturned) | None => return,
-                    Some(report) => self.on_report(&report),
-                }
-            }
-        };
-        timeout(BRIEF_WAIT, confirmation).await.is_ok()
+    /// Resumes a command that its terminal has suspended. If the watchdog has suspended this process
+    /// too, the shell has resumed it by now.
+    async fn on_pause(&mut self) {
+        let Some(job_control) = &self.job_control else { return };
+        job_control.lend_terminal();
+        // `su` suspends itself once it sees that its child is suspended.
+        sleep(BRIEF_WAIT).await;
+        job_control.resume_command();
     }
 }
 

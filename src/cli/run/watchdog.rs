@@ -24,7 +24,7 @@ use crate::cli::run::children::Children;
 use crate::cli::run::process_tree::{
     ForeignProcesses, POLL_INTERVAL, ProcessTree, WATCHDOG_NAME, warn_of_untracked_orphans,
 };
-use crate::cli::run::terminal::Terminal;
+use crate::cli::run::terminal::{JobControl, SUSPENDING_SIGNALS};
 use crate::cli::run::watchdog_ipc::{
     Deadlines, IpcChannel, WatchdogCommand, WatchdogReport, connect_to_supervisor,
 };
@@ -35,8 +35,6 @@ use crate::cli::signals::Signals;
 pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(250);
 /// The highest number of a standard signal.
 const SIGNAL_MAX: i32 = 31;
-/// Time after a signal of the terminal in which a SIGSTOP counts as the command's response to it.
-const SELF_STOP_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The signals of a hang-up, of Ctrl-C, Ctrl-\ and Ctrl-Z, and of a read or write from the background.
 const TERMINAL_SIGNALS: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TSTP, Signal::TTIN, Signal::TTOU];
@@ -47,13 +45,10 @@ const TERMINAL_SIGNALS: [Signal; 6] =
 struct Watchdog {
     /// The channel to `oarlock run`.
     supervisor: IpcChannel,
-    /// The process group of `oarlock run`, to which the terminal is returned.
-    supervisor_group: Option<Pid>,
+    job_control: Option<JobControl>,
     /// The command's stdin, held until the command starts.
     command_stdin: Option<OwnedFd>,
     terminal_signals: Signals,
-    /// The terminal's latest signal for job control, and its time since boot.
-    job_signal: Option<(Signal, Duration)>,
     tree: ProcessTree,
     command_pid: Option<Pid>,
     /// `None` while the command may run without a time limit, as with `--on-lost warn`.
@@ -101,10 +96,9 @@ pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
     let (supervisor, stdin) = connect_to_supervisor().map_err(|error| startup_error(&error))?;
     let mut watchdog = Watchdog {
         supervisor,
-        supervisor_group: getppid().and_then(|parent| platform().process_group(parent)),
+        job_control: getppid().and_then(|parent| JobControl::new(parent, getpid())),
         command_stdin: Some(stdin),
         terminal_signals: Signals::register(&TERMINAL_SIGNALS),
-        job_signal: None,
         tree: ProcessTree::below(getpid(), getpid()),
         command_pid: None,
         deadlines: None,
@@ -167,10 +161,6 @@ impl Watchdog {
             WatchdogCommand::End { kill_at } => self.stop_by(kill_at).await,
             WatchdogCommand::Track(members) => self.tree.track(members),
             WatchdogCommand::Kill => self.permission_warning.warn_once(&self.tree.kill()),
-            WatchdogCommand::ReturnTerminal => {
-                self.return_terminal();
-                self.supervisor.send(&WatchdogReport::TerminalReturned).await;
-            }
             WatchdogCommand::Done => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
@@ -228,7 +218,9 @@ impl Watchdog {
 
     /// Sends SIGKILL to the whole tree, and schedules the next attempt.
     fn kill_tree(&mut self) {
-        self.return_terminal();
+        if let Some(job_control) = &self.job_control {
+            job_control.return_terminal();
+        }
         self.permission_warning.warn_once(&self.tree.kill());
 
         if let Some(deadlines) = &mut self.deadlines {
@@ -239,44 +231,22 @@ impl Watchdog {
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
     async fn on_terminal_signal(&mut self, signal: Signal) {
-        if signal == Signal::HUP {
+        let Some(job_control) = &self.job_control else { return };
+        if SUSPENDING_SIGNALS.contains(&signal) {
+            job_control.suspend_job(signal);
+            self.supervisor.send(&WatchdogReport::Paused).await;
+        } else if signal == Signal::HUP {
             self.supervisor.send(&WatchdogReport::HungUp).await;
-            return;
-        }
-
-        if matches!(signal, Signal::INT | Signal::QUIT) {
+        } else if job_control.command_has_terminal() {
             // The keyboard signals only the foreground group.
-            if Terminal::open().is_some_and(|terminal| terminal.is_foreground()) {
-                self.supervisor.send(&WatchdogReport::Interrupted).await;
-            }
-            return;
-        }
-
-        self.job_signal = Some((signal, since_boot()));
-        // The command may ignore Ctrl-Z, so that is reported only if it suspends the command.
-        if signal != Signal::TSTP {
-            self.supervisor.send(&WatchdogReport::Paused(signal.as_raw())).await;
+            self.supervisor.send(&WatchdogReport::Interrupted).await;
         }
     }
 
-    /// Returns the signal that has caused a suspension. `su` responds to the terminal's signals with a
-    /// SIGSTOP to itself.
-    fn cause_of_suspension(&self, stopping_signal: i32) -> i32 {
-        let Some((job_signal, received_at)) = self.job_signal else { return stopping_signal };
-        let is_response = stopping_signal == Signal::STOP.as_raw()
-            && since_boot() < received_at + SELF_STOP_DELAY_MAX;
-        if is_response { job_signal.as_raw() } else { stopping_signal }
-    }
-
-    /// Handles a child that has exited or was suspended.
+    /// Handles a child that has exited.
     async fn on_child_event(&mut self, pid: Pid, status: WaitStatus) {
         // An adopted orphan only had to be reaped.
         if Some(pid) != self.command_pid {
-            return;
-        }
-        if let Some(signal) = status.stopping_signal() {
-            let cause = self.cause_of_suspension(signal);
-            self.supervisor.send(&WatchdogReport::Paused(cause)).await;
             return;
         }
 
@@ -317,19 +287,9 @@ impl Watchdog {
             return ControlFlow::Break(());
         }
 
-        // The watchdog stays until `Done`, because it may still have to return the terminal.
         self.is_tree_empty = true;
         self.supervisor.send(&WatchdogReport::NoneLeft).await;
         ControlFlow::Continue(())
-    }
-
-    /// Moves `oarlock run` to the foreground, if the command's process group has the terminal.
-    fn return_terminal(&self) {
-        if let Some(terminal) = Terminal::open()
-            && let Some(group) = self.supervisor_group
-        {
-            terminal.pass_to(group);
-        }
     }
 }
 

@@ -53,8 +53,6 @@ pub(super) enum WatchdogCommand {
     /// Send SIGKILL to all descendants now. Sent only on the same systems, where the watchdog may
     /// have tracked an orphan that `oarlock run` never saw.
     Kill,
-    /// Make the process group of `oarlock run` the foreground group again.
-    ReturnTerminal,
     /// Exit, and leave any remaining processes running.
     Done,
 }
@@ -69,14 +67,12 @@ pub(super) enum WatchdogReport {
     Started(i32),
     /// The command could not be started. Contains the exit code and the error message.
     NotStarted(u8, String),
-    /// The command, or another process in its group, was suspended by this signal. One suspension can
-    /// be reported twice.
-    Paused(i32),
+    /// The terminal has suspended the command's process group.
+    Paused,
     /// The user has pressed Ctrl-C or Ctrl-\ while the command had the terminal.
     Interrupted,
     /// The command's process group has received SIGHUP, perhaps from a terminal that was closed.
     HungUp,
-    TerminalReturned,
     /// The watchdog is sending SIGTERM to the command.
     Stopping,
     /// The command has exited with this raw wait status.

@@ -62,14 +62,6 @@ impl Platform for Linux {
         processes::may_be_hidden()
     }
 
-    fn process_group(&self, pid: Pid) -> Option<Pid> {
-        // `getpgid` cannot represent the group 0, which means "outside this container".
-        match processes::read(pid) {
-            Some(process) => Pid::from_raw(process.group),
-            None => process::getpgid(Some(pid)).ok(),
-        }
-    }
-
     fn is_waiting_for_child(&self, pid: Pid) -> bool {
         processes::is_waiting_for_child(pid)
     }

@@ -31,7 +31,7 @@ pub(super) fn may_be_hidden() -> bool {
     mounts.lines().any(|mount| mount.contains(" /proc proc ") && mount.contains("hidepid="))
 }
 
-pub(super) fn read(pid: Pid) -> Option<Process> {
+fn read(pid: Pid) -> Option<Process> {
     parse_process(&read_file(&pid.to_string(), "stat")?)
 }
 

@@ -9,7 +9,7 @@ use std::os::unix::net::SocketAddr as UnixAddress;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::process::{Pid, Resource, Rlimit, getpgid, getrlimit, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{NanosleepRelativeResult, nanosleep};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
@@ -69,14 +69,6 @@ impl Platform for Posix {
 
     fn may_hide_processes(&self) -> bool {
         false
-    }
-
-    fn process_group(&self, pid: Pid) -> Option<Pid> {
-        // The parent of an orphan is process 1. Its group can be 0, which `getpgid` cannot return.
-        if pid.is_init() {
-            return None;
-        }
-        getpgid(Some(pid)).ok()
     }
 
     fn is_waiting_for_child(&self, _pid: Pid) -> bool {
@@ -164,11 +156,6 @@ fn open_files_max(limit: Rlimit) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn group_of_init_is_unknown() {
-        assert_eq!(Posix.process_group(Pid::INIT), None);
-    }
 
     #[test]
     fn open_file_limit_is_finite_and_never_lowered() {
