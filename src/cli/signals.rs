@@ -4,10 +4,12 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use futures_util::FutureExt as _;
 use nix::sys::signal::SigSet;
 use oarlock_platform::platform;
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{self, SignalKind};
+use tokio::task::yield_now;
 
 pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
@@ -45,6 +47,13 @@ impl Signals {
             Poll::Pending
         })
         .await
+    }
+
+    /// Returns a signal that has already arrived.
+    pub(super) async fn pending(&mut self) -> Option<Signal> {
+        // The runtime reads the signals while no task is running.
+        yield_now().await;
+        self.next().now_or_never()
     }
 }
 

@@ -23,7 +23,8 @@ use crate::cli::run::finish::{
     LockLoss, as_loss, describe_expiry, describe_failed_keep, release_by, release_deadline,
 };
 use crate::cli::run::retry::Retrier;
-use crate::cli::run::supervise::{CommandExit, ExitCause, lock_names};
+use crate::cli::run::state_machine::{CommandExit, ExitCause, StopRequest};
+use crate::cli::run::supervise::lock_names;
 use crate::cli::run::{level_7, log_line};
 
 /// The highest signal number of any supported system. A shell whose child is killed by signal N
@@ -56,7 +57,7 @@ impl OnFailureArgs {
 
 /// How the work under a lock has ended without success.
 pub(super) struct Failure {
-    result: WorkResult,
+    pub(super) result: WorkResult,
     reason: String,
     /// The locks stay held until a person releases them.
     pub(super) keeps_lock: bool,
@@ -66,43 +67,36 @@ impl Failure {
     /// Returns the failure of a command, or `None` if it has succeeded. `Stopped` means that part
     /// of the work may still be running, so the lock-delay applies. `Failed` means that the work
     /// ended by itself.
-    pub(super) fn of_command(exit: CommandExit, on_failure: &OnFailureArgs) -> Option<Self> {
-        // A command that was stopped for a waiter (`--give-way`), or canceled by a signal that this
-        // process forwarded, has not failed, so it never keeps the lock. The exception is a
-        // canceled command that has also exceeded `--at-most`. The exit code does not matter,
-        // because it may be that of a signal handler.
-        if exit.gave_way {
-            return Some(Self::stopped("the command gave way to a waiter"));
-        }
-        if exit.was_canceled && exit.cause != ExitCause::TooLong {
-            return Some(Self::stopped("the command was told to terminate"));
-        }
-
-        // Ctrl-C at the terminal (`was_interrupted`) reaches the command directly, and is not a
-        // cancellation: the command may continue, as `psql` does, and fail later.
-        //
-        // The command is stopped before its lease ends, so a lock that counts as lost can often
-        // still be kept. The cluster decides that.
-        let (result, reason) = if exit.cause == ExitCause::Lost {
-            (WorkResult::Stopped, "a lock or the freeze of the command was lost".to_owned())
-        } else if exit.cause == ExitCause::TooLong {
-            (WorkResult::Stopped, "the command exceeded --at-most".to_owned())
-        } else if exit.was_signalled {
-            // Every other reason to signal the command is handled above.
-            (WorkResult::Stopped, "the watchdog of the command was killed".to_owned())
-        } else if let Some(signal) = exit.status.signal() {
-            (WorkResult::Stopped, format!("the command was killed by signal {signal}"))
-        } else if exit.status.success() {
-            return None;
-        } else {
-            let code = exit.status.code().unwrap_or(1);
-            // A shell whose child is killed by signal N exits with 128 + N.
-            let was_child_killed = (1..=SIGNAL_MAX).contains(&(code - 128));
-            let is_stopped = was_child_killed || exit.was_interrupted;
-            let result = if is_stopped { WorkResult::Stopped } else { WorkResult::Failed };
-            (result, format!("the command failed with exit code {code}"))
+    pub(super) fn of_command(exit: CommandExit, keeps_lock: bool) -> Option<Self> {
+        let code = exit.status.code().unwrap_or(1);
+        let mut result = WorkResult::Stopped;
+        let reason = match (exit.cause, exit.request, exit.status.signal()) {
+            // A command that was asked to stop has not failed, so it keeps no lock. Its exit code
+            // does not matter, because it may be that of a signal handler.
+            (_, Some(StopRequest::GaveWay), _) => {
+                return Some(Self::stopped("the command gave way to a waiter"));
+            }
+            (ExitCause::TooLong, ..) => "the command exceeded --at-most".to_owned(),
+            (_, Some(StopRequest::Canceled), _) => {
+                return Some(Self::stopped("the command was told to terminate"));
+            }
+            // The command is stopped before its lease ends, so a lock that counts as lost can often
+            // still be kept. The cluster decides that.
+            (ExitCause::Lost, ..) => "a lock or the freeze of the command was lost".to_owned(),
+            (_, Some(StopRequest::WatchdogKilled), _) => {
+                "the watchdog of the command was killed".to_owned()
+            }
+            (_, _, Some(signal)) => format!("the command was killed by signal {signal}"),
+            _ if code == 0 => return None,
+            (_, interrupt, None) => {
+                // A shell whose child is killed by signal N exits with 128 + N.
+                if interrupt.is_none() && !(1..=SIGNAL_MAX).contains(&(code - 128)) {
+                    result = WorkResult::Failed;
+                }
+                format!("the command failed with exit code {code}")
+            }
         };
-        Some(Self { result, reason, keeps_lock: on_failure.keeps_lock() })
+        Some(Self { result, reason, keeps_lock })
     }
 
     /// Returns the failure of work that was interrupted, and whose locks are not kept.
@@ -265,17 +259,13 @@ mod tests {
         CommandExit {
             status: ExitStatus::from_raw(raw_status),
             cause: ExitCause::ByItself,
-            had_terminal: false,
-            was_signalled: false,
-            was_canceled: false,
-            was_interrupted: false,
-            gave_way: false,
+            request: None,
         }
     }
 
     /// Returns the result under `--on-failure keep`, and whether the lock is kept.
     fn classify(exit: CommandExit) -> Option<(WorkResult, bool)> {
-        let failure = Failure::of_command(exit, &OnFailureArgs { on_failure: OnFailure::Keep })?;
+        let failure = Failure::of_command(exit, true)?;
         Some((failure.result, failure.keeps_lock))
     }
 
@@ -292,19 +282,24 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_command_is_stopped_despite_exit_code_0() {
-        let success = exit_with(0);
-        for (exit, is_kept) in [
-            (CommandExit { cause: ExitCause::TooLong, ..success }, true),
-            (CommandExit { cause: ExitCause::TooLong, was_canceled: true, ..success }, true),
-            (CommandExit { cause: ExitCause::Lost, ..success }, true),
-            (CommandExit { cause: ExitCause::Lost, was_canceled: true, ..success }, false),
-            (CommandExit { was_signalled: true, ..success }, true),
-            (CommandExit { was_interrupted: true, ..exit_with(1 << 8) }, true),
-            (CommandExit { was_signalled: true, was_canceled: true, ..success }, false),
-            (CommandExit { was_signalled: true, gave_way: true, ..success }, false),
+    fn signalled_command_is_stopped_despite_exit_code_0() {
+        for (cause, request, is_kept) in [
+            (ExitCause::TooLong, None, true),
+            (ExitCause::TooLong, Some(StopRequest::Canceled), true),
+            (ExitCause::Lost, None, true),
+            (ExitCause::Lost, Some(StopRequest::Canceled), false),
+            (ExitCause::ByItself, Some(StopRequest::WatchdogKilled), true),
+            (ExitCause::ByItself, Some(StopRequest::Canceled), false),
+            (ExitCause::ByItself, Some(StopRequest::GaveWay), false),
         ] {
+            let exit = CommandExit { cause, request, ..exit_with(0) };
             assert_eq!(classify(exit), Some((WorkResult::Stopped, is_kept)), "{exit:?}");
         }
+    }
+
+    #[test]
+    fn failure_after_handled_ctrl_c_is_stop_that_keeps_lock() {
+        let exit = CommandExit { request: Some(StopRequest::Interrupted(2)), ..exit_with(1 << 8) };
+        assert_eq!(classify(exit), Some((WorkResult::Stopped, true)));
     }
 }

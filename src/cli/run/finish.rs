@@ -2,21 +2,21 @@
 //! the exit status.
 
 use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
 use std::time::Duration;
 
 use oarlock_client::wire::Problem;
 use oarlock_client::{Client, ClientError, LockGuard, since_boot, sleep_until};
-use rustix::process::{Signal, kill_current_process_group};
+use rustix::process::Signal;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cli::CliError;
 use crate::cli::output::time_format::span_ms;
 use crate::cli::run::setup::interruption;
-use crate::cli::run::supervise::{CommandExit, ExitCause, lock_names};
+use crate::cli::run::state_machine::{CommandExit, ExitCause};
+use crate::cli::run::supervise::lock_names;
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{LOST, OnLost, TOO_LONG, log_line};
-use crate::cli::signals::{Signals, exit_code, is_termination};
+use crate::cli::signals::{Signals, is_termination};
 
 /// Maximum time that an unresponsive cluster may delay the exit, per request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -146,12 +146,9 @@ pub(super) fn exit_status(
     names: &str,
     on_lost: OnLost,
 ) -> CliError {
-    // The supervisor has already printed why it stopped the command. `ByItself` means that neither
-    // a loss nor `--at-most` did.
-    match exit.cause {
-        ExitCause::Lost => return CliError::status(LOST),
-        ExitCause::TooLong => return CliError::status(TOO_LONG),
-        ExitCause::ByItself => {}
+    // The reason for a stop has already been printed.
+    if exit.cause != ExitCause::ByItself {
+        return status_of(exit);
     }
 
     // The command may have exited after the lock was lost, but before a renewal detected that.
@@ -166,41 +163,28 @@ pub(super) fn exit_status(
         log_line(&message);
     }
 
-    // While the command has the terminal, Ctrl-C reaches only its process group. An enclosing
-    // `oarlock run` needs the signal too, or it would take the exit code for an ordinary failure,
-    // and skip its lock-delay. If Ctrl-C has killed the command, `mirror_status` passes it on.
-    if exit.was_interrupted && exit.status.code().is_some_and(|code| code != 0) {
-        let _ = kill_current_process_group(Signal::INT);
+    // Like a shell, this does not mention SIGPIPE, the normal end of a writer in a pipeline.
+    if let Some(signal) = exit.status.signal().and_then(Signal::from_named_raw)
+        && !is_termination(signal)
+        && signal != Signal::PIPE
+    {
+        log_line(&format!("the command was killed by signal {}", signal.as_raw()));
     }
-    mirror_status(exit.status, exit.had_terminal)
+    status_of(exit)
 }
 
-/// Mirrors the command's exit code or terminating signal.
-fn mirror_status(status: ExitStatus, had_terminal: bool) -> CliError {
-    let Some(signal_number) = status.signal() else {
-        let code = status.code().unwrap_or(1);
-        return CliError::status(u8::try_from(code).unwrap_or(1));
+/// Returns the exit code for the limit that has stopped the command, or mirrors the command's status.
+pub(super) fn status_of(exit: CommandExit) -> CliError {
+    let code = match (exit.cause, exit.status.signal()) {
+        (ExitCause::Lost, _) => return CliError::status(LOST),
+        (ExitCause::TooLong, _) => return CliError::status(TOO_LONG),
+        (ExitCause::ByItself, None) => exit.status.code().unwrap_or(1),
+        // This process terminates by the same signal, which replaces the 0, only if that is a request
+        // to terminate. Any other, such as SIGSEGV or SIGKILL, becomes an exit code as in a shell.
+        (ExitCause::ByItself, Some(number)) => match Signal::from_named_raw(number) {
+            Some(signal) if is_termination(signal) => return CliError::status(0).by_signal(signal),
+            Some(_) | None => 128 + number,
+        },
     };
-    // Real-time signals have no name. They are reported as a shell would, as 128 plus the number.
-    let Some(signal) = Signal::from_named_raw(signal_number) else {
-        return CliError::status(u8::try_from(128 + signal_number).unwrap_or(1));
-    };
-
-    // This process terminates by the same signal only if that is a request to terminate. Any other,
-    // such as SIGSEGV or SIGKILL, becomes an exit code. Like a shell, it does not mention SIGPIPE,
-    // which is the normal end of a writer in a pipeline.
-    if !is_termination(signal) {
-        if signal != Signal::PIPE {
-            log_line(&format!("the command was killed by signal {signal_number}"));
-        }
-        return CliError::status(exit_code(signal));
-    }
-
-    // If the command had the terminal, Ctrl-C or Ctrl-\ reached only its process group. The calling
-    // script would normally have received the signal too, so it is passed on.
-    if had_terminal && matches!(signal, Signal::INT | Signal::QUIT) {
-        let _ = kill_current_process_group(signal);
-    }
-    // This process terminates by the same signal, which replaces the 0.
-    CliError::status(0).by_signal(signal)
+    CliError::status(u8::try_from(code).unwrap_or(1))
 }

@@ -7,8 +7,8 @@
 //! ```text
 //!                  renewals
 //!  oarlock run <--------------> cluster
-//!       |  deadlines, over a Unix socket
-//!   watchdog      terminates the tree at a deadline, or when the socket closes
+//!       |  events down and states up, over a Unix socket
+//!   watchdog      runs the state machine, which signals and kills the tree
 //!       |
 //!    command      and all its descendants, in any process group or session
 //! ```
@@ -21,8 +21,8 @@
 //! 1. `program` checks that the command is executable, and `setup` starts the watchdog.
 //! 2. `acquire` obtains the locks. If that fails, `rejected` and `skip` choose the exit code.
 //! 3. `freeze` creates the freeze of `--freeze` and waits for `--drain`.
-//! 4. `supervise` sends each renewed deadline to the watchdog, forwards signals and handles job
-//!    control, until the command exits. `renewals` logs failed renewals.
+//! 4. `supervise` sends renewals, losses and signals to the `watchdog`. There, `state_machine` makes
+//!    all decisions, and `executor` performs them. `renewals` logs failed renewals.
 //! 5. `finish` releases the locks. If the command has not succeeded, `failure` reports that instead,
 //!    with `retry` and the fallback `level_7`.
 //!
@@ -35,10 +35,12 @@
 
 mod acquire;
 mod children;
+mod executor;
 mod failure;
 mod finish;
 mod freeze;
 mod give_way;
+mod ipc;
 mod level_7;
 mod probe_server;
 mod process_tree;
@@ -50,10 +52,10 @@ mod retry;
 mod setup;
 mod sidecar;
 mod skip;
+mod state_machine;
 mod supervise;
 mod terminal;
 mod watchdog;
-mod watchdog_ipc;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -64,6 +66,7 @@ use clap::{ArgGroup, Args, ValueEnum};
 use oarlock_client::wire::Lease;
 use oarlock_client::{Client, LockGuard, since_boot};
 use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX};
+use rustix::process::{Signal, kill_current_process_group};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::cluster::caller::Caller;
@@ -88,7 +91,8 @@ use give_way::GiveWayArgs;
 use probe_server::ProbeArgs;
 use retry::Retrier;
 use setup::RunSetup;
-use supervise::{CommandExit, Supervisor, lock_names};
+use state_machine::{CommandExit, ExitCause, StopRequest};
+use supervise::{Supervisor, lock_names};
 pub(super) use watchdog::run_watchdog;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
@@ -439,13 +443,14 @@ async fn conclude(
     let names = lock_names(&lock);
     let leases = lock.leases().to_vec();
     let holder_name = caller.holder.as_deref();
-    let failure = Failure::of_command(exit, &args.on_failure);
+    let failure = Failure::of_command(exit, args.on_failure.keeps_lock());
 
     // `--at-least` holds the lock for a minimum time after the grant, which a kept lock does not
     // need. A signal from outside asks this process to exit, and cancels the wait. The SIGTERM of
     // `--give-way` does not, because any other client could otherwise shorten it just by queuing.
     let is_kept = failure.as_ref().is_some_and(|failure| failure.keeps_lock);
-    let is_interrupted = exit.was_signalled && !exit.gave_way;
+    let gave_way = exit.request == Some(StopRequest::GaveWay);
+    let is_interrupted = exit.cause == ExitCause::ByItself && exit.request.is_some() && !gave_way;
     let at_least = if is_kept || is_interrupted { None } else { args.at_least };
     let keep_until = acquired_at.saturating_add(at_least.unwrap_or_default());
 
@@ -461,10 +466,17 @@ async fn conclude(
 
     // `--give-way` stopped the command for a waiter. That waiter would still be blocked by the
     // leases that the named holder keeps on the same locks.
-    if exit.gave_way
-        && let Some(holder_name) = holder_name
-    {
+    if gave_way && let Some(holder_name) = holder_name {
         children.reap_during(give_way::release_persistent(client, holder_name, &leases)).await;
+    }
+
+    // Ctrl-C has reached only the command's process group. A calling script needs it too, and so
+    // does an enclosing `oarlock run`, which would otherwise see an ordinary failure.
+    if let Some(StopRequest::Interrupted(number)) = exit.request
+        && let Some(signal) = Signal::from_named_raw(number)
+        && exit.cause == ExitCause::ByItself
+    {
+        let _ = kill_current_process_group(signal);
     }
     exit_status(exit, loss, &names, args.on_lost)
 }

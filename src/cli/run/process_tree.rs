@@ -6,13 +6,12 @@
 //! A process whose parent exits would drop out of that tree. On Linux, the root adopts it. Where
 //! it cannot, each scan recognizes such an orphan if an earlier scan saw it in the tree, or if it is
 //! in the process group of the command or of a member. That misses a daemon which left the group
-//! and lost its parent between two scans, so [`warn_of_untracked_orphans`] tells the user.
+//! and lost its parent between two scans, so the user gets a warning.
 //!
 //! A scan can also fail, or omit processes. The group in which the command started is then signalled
 //! as a whole, whether the scan shows its members or not.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use oarlock_platform::{Process, platform};
 use rustix::io::{Errno, Result};
@@ -20,8 +19,6 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, test_kill_process,
     test_kill_process_group, waitid,
 };
-
-use crate::cli::run::log_line;
 
 /// The process name of the watchdog. It differs from the binary's name, so that the watchdog
 /// survives `killall -9 oarlock` and `pkill -9 -f 'oarlock run'`, and can terminate the command.
@@ -33,11 +30,9 @@ const SIGNAL_FORWARDER: &str = "timeout";
 /// Maximum number of scans for processes that were forked while others were being stopped. Only a
 /// command that forks endlessly needs more, and the next call finds the remainder.
 const ROUNDS_MAX: usize = 50;
-/// Interval for polling a tree whose exit is not reported by SIGCHLD.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Processes by their id and [start time](Process::start).
-pub(super) type MemberIds = BTreeSet<(i32, String)>;
+type MemberIds = BTreeSet<(i32, String)>;
 
 /// Processes that cannot be signalled because they belong to another user, each as `name (pid)`.
 pub(super) type ForeignProcesses = Vec<String>;
@@ -92,16 +87,6 @@ impl ProcessTree {
         let children = earlier.listed.iter().filter(|process| process.parent == root);
         let excluded = children.map(Process::id).collect();
         Self { excluded, had_children: earlier.has_children, ..self }
-    }
-
-    /// Returns the members at the latest scan, if the system cannot adopt orphans.
-    pub(super) fn tracked(&self) -> MemberIds {
-        self.tracked.clone()
-    }
-
-    /// Adds members that another scan has found, so that they remain members as orphans.
-    pub(super) fn track(&mut self, members: MemberIds) {
-        self.tracked.extend(members);
     }
 
     /// Records the current members, so that they remain members if their parents exit. Does nothing
@@ -233,9 +218,11 @@ impl ProcessTree {
         self.signal_remaining(signal)
     }
 
-    /// Records that the terminal has signalled the command's group, which then needs no second signal.
-    pub(super) fn record_signal_to_command_group(&mut self) {
-        self.signalled_groups.insert(self.command_group.as_raw_pid());
+    /// Like [`Self::signal`], after the command's group has received the signal from elsewhere.
+    pub(super) fn signal_others(&mut self, signal: Signal) -> ForeignProcesses {
+        self.signalled_groups = BTreeSet::from([self.command_group.as_raw_pid()]);
+        self.forwarded_groups.clear();
+        self.signal_remaining(signal)
     }
 
     /// Sends a signal to the process groups that have received none since the start of the last
@@ -381,16 +368,6 @@ impl ProcessTree {
             }
         }
         stopped
-    }
-}
-
-/// Warns that a command which was stopped may have left daemons that no scan could find.
-pub(super) fn warn_of_untracked_orphans() {
-    if !platform().adopts_orphans() {
-        log_line(
-            "if the command started a daemon, it may still be running; this system does not let \
-             `oarlock run` adopt a process that has left its parent and its process group",
-        );
     }
 }
 

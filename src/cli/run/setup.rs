@@ -1,23 +1,17 @@
 //! Sets up signal handling and the watchdog before the locks are requested, so that the command can
 //! start immediately after the grant and never runs unsupervised.
 
-use std::time::Duration;
-
-use futures_util::FutureExt;
 use oarlock_platform::platform;
-use rustix::process::{Signal, getpid};
+use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::run::children::Children;
+use crate::cli::run::ipc::WatchdogProcess;
 use crate::cli::run::log_line;
-use crate::cli::run::process_tree::{EarlierProcesses, ProcessTree};
-use crate::cli::run::terminal::Terminal;
-use crate::cli::run::watchdog_ipc::WatchdogProcess;
+use crate::cli::run::process_tree::EarlierProcesses;
+use crate::cli::run::terminal::{BRIEF_WAIT, Terminal};
 use crate::cli::signals::{FORWARDED_SIGNALS, Signals, is_termination};
-
-/// Time allowed for another process to perform a few system calls.
-pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(200);
 
 /// The signal handlers, terminal and watchdog process that `oarlock run` prepares before it
 /// requests its locks, so that the command can start under supervision immediately after the grant.
@@ -25,8 +19,7 @@ pub(super) struct RunSetup {
     pub(super) signals: Signals,
     pub(super) terminal: Option<Terminal>,
     pub(super) children: Children,
-    /// The processes that this process adopts if the watchdog is killed.
-    pub(super) tree: ProcessTree,
+    pub(super) earlier_processes: EarlierProcesses,
     pub(super) watchdog: WatchdogProcess,
 }
 
@@ -60,19 +53,13 @@ impl RunSetup {
         let watchdog = WatchdogProcess::start().map_err(|error| {
             CliError::node(format!("cannot start the watchdog process: {error}"))
         })?;
-        // The tree is rooted at this process. The watchdog leads the command's process group.
-        let tree = ProcessTree::below(getpid(), watchdog.pid).excluding(&earlier_processes);
-        Ok(Self { signals, terminal: Terminal::open(), children, tree, watchdog })
-    }
-
-    pub(super) fn is_terminal_closed(&self) -> bool {
-        self.terminal.as_ref().is_some_and(Terminal::is_closed)
+        Ok(Self { signals, terminal: Terminal::open(), children, earlier_processes, watchdog })
     }
 
     /// Fails if a termination signal has arrived before the start of the command.
-    pub(super) fn check_interrupted(&mut self) -> Result<(), CliError> {
-        while let Some(signal) = self.signals.next().now_or_never() {
-            if requests_termination(signal, self.terminal.as_ref()) {
+    pub(super) async fn check_interrupted(&mut self) -> Result<(), CliError> {
+        while let Some(signal) = self.signals.pending().await {
+            if requests_termination(signal, self.terminal.as_ref()).await {
                 return Err(interrupted_error(signal));
             }
         }
@@ -81,28 +68,27 @@ impl RunSetup {
 }
 
 /// Waits for a signal that terminates `oarlock run` while no command is running. Reload signals
-/// such as SIGUSR1 are ignored, so that a standby keeps its queue position. SIGHUP terminates only
-/// if the terminal was closed.
+/// such as SIGUSR1 are ignored, so that a standby keeps its queue position.
 pub(super) async fn interruption(signals: &mut Signals, terminal: Option<&Terminal>) -> Signal {
     loop {
         let signal = signals.next().await;
-        if signal == Signal::HUP && terminal.is_some() {
-            // SIGHUP can arrive slightly before the terminal is closed.
-            sleep(BRIEF_WAIT).await;
-        }
-        if requests_termination(signal, terminal) {
+        if requests_termination(signal, terminal).await {
             return signal;
         }
     }
 }
 
-/// Whether a signal asks `oarlock run` and its command to terminate. Services use SIGHUP to reload,
-/// so it counts only if the terminal was closed.
-pub(super) fn requests_termination(signal: Signal, terminal: Option<&Terminal>) -> bool {
-    if signal == Signal::HUP {
-        return terminal.is_some_and(Terminal::is_closed);
-    }
-    is_termination(signal)
+async fn requests_termination(signal: Signal, terminal: Option<&Terminal>) -> bool {
+    if signal == Signal::HUP { is_hang_up(signal, terminal).await } else { is_termination(signal) }
+}
+
+/// Whether a signal announces a closed terminal. Any other SIGHUP asks a service to reload.
+pub(super) async fn is_hang_up(signal: Signal, terminal: Option<&Terminal>) -> bool {
+    let (Signal::HUP, Some(terminal)) = (signal, terminal) else { return false };
+
+    // SIGHUP can arrive slightly before the terminal is closed.
+    sleep(BRIEF_WAIT).await;
+    terminal.is_closed()
 }
 
 /// Returns the error for a signal that arrived before the command started.

@@ -1,12 +1,16 @@
 //! The controlling terminal, and job control for a command in a separate process group.
 
 use std::fs::File;
+use std::time::Duration;
 
 use nix::sys::signal::{SIGTTOU, SigSet};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use tokio::time::sleep;
 
+/// Time allowed for another process to perform a few system calls.
+pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(200);
 /// The signals by which a terminal suspends a process: Ctrl-Z, and a read or write from the
 /// background.
 pub(super) const SUSPENDING_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
@@ -77,7 +81,11 @@ impl JobControl {
         self.terminal.pass(self.job_group, self.command_group);
     }
 
-    pub(super) fn resume_command(&self) {
+    /// Resumes a suspended command. If the job was suspended too, the shell has resumed it by now.
+    pub(super) async fn resume_command(&self) {
+        self.lend_terminal();
+        // `su` suspends itself once it sees that its child is suspended.
+        sleep(BRIEF_WAIT).await;
         let _ = kill_process_group(self.command_group, Signal::CONT);
     }
 

@@ -12,7 +12,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
@@ -26,59 +25,31 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::cli::run::process_tree::{MemberIds, WATCHDOG_NAME};
+use crate::cli::run::process_tree::WATCHDOG_NAME;
+use crate::cli::run::state_machine::RunState;
 
-/// The times since boot at which the watchdog terminates the command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Deadlines {
-    /// Time of SIGTERM.
-    pub(super) stop_at: Duration,
-    /// Time of SIGKILL.
-    pub(super) kill_at: Duration,
+/// The first message to the watchdog. All later ones are events for its state machine.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Start {
+    pub(super) command: Vec<OsString>,
+    /// Added to the inherited environment.
+    pub(super) variables: Vec<(OsString, OsString)>,
+    pub(super) state: RunState,
 }
 
-/// A message from `oarlock run` to the watchdog process that supervises the user's command, for
-/// example to start the command or to extend its deadline after a lease renewal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum WatchdogCommand {
-    /// Start the command, adding `variables` to the inherited environment.
-    Start { command: Vec<OsString>, variables: Vec<(OsString, OsString)> },
-    /// The lock was renewed, and these are the new deadlines.
-    Renewed(Deadlines),
-    /// Send SIGTERM now and SIGKILL at `kill_at`. Later renewals do not cancel this.
-    End { kill_at: Duration },
-    /// These descendants may be about to lose their parents. Sent only on systems where the
-    /// watchdog cannot adopt them.
-    Track(MemberIds),
-    /// Send SIGKILL to all descendants now. Sent only on the same systems, where the watchdog may
-    /// have tracked an orphan that `oarlock run` never saw.
-    Kill,
-    /// Exit, and leave any remaining processes running.
-    Done,
-}
-
-/// A message to `oarlock run` from the watchdog process that supervises the user's command, for
-/// example that the command has started or exited.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A message from the watchdog to `oarlock run`.
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum WatchdogReport {
-    /// Signal handlers are installed, so signals to the group no longer terminate the watchdog.
-    Ready,
     /// The command has started with this process id.
     Started(i32),
     /// The command could not be started. Contains the exit code and the error message.
     NotStarted(u8, String),
+    /// The state after an event.
+    State(RunState),
+    /// The command's process group has received this signal, probably from the terminal.
+    Signalled(i32),
     /// The terminal has suspended the command's process group.
-    Paused,
-    /// The user has pressed Ctrl-C or Ctrl-\ while the command had the terminal.
-    Interrupted,
-    /// The command's process group has received SIGHUP, perhaps from a terminal that was closed.
-    HungUp,
-    /// The watchdog is sending SIGTERM to the command.
-    Stopping,
-    /// The command has exited with this raw wait status.
-    Ended(i32),
-    /// The command and all its descendants have exited.
-    NoneLeft,
+    Suspended,
 }
 
 /// One end of the socket between `oarlock run` and the watchdog.
@@ -115,8 +86,7 @@ pub(super) struct WatchdogProcess {
 }
 
 impl WatchdogProcess {
-    /// Spawns the watchdog in a new process group. It sends [`WatchdogReport::Ready`] once it is
-    /// initialized.
+    /// Spawns the watchdog in a new process group.
     pub(super) fn start() -> io::Result<Self> {
         // The socket takes the place of the watchdog's stdin, so the real stdin is sent over it.
         let (own_end, watchdog_end) = UnixStream::pair()?;
@@ -129,8 +99,8 @@ impl WatchdogProcess {
         Ok(Self { channel: IpcChannel::new(own_end)?, pid })
     }
 
-    pub(super) async fn send_command(&mut self, command: WatchdogCommand) {
-        self.channel.send(&command).await;
+    pub(super) async fn send(&mut self, message: &impl Serialize) {
+        self.channel.send(message).await;
         // The watchdog may have been suspended together with the command.
         let _ = kill_process(self.pid, Signal::CONT);
     }

@@ -1,0 +1,113 @@
+//! Connects the state machine to the command's processes: turns their exits into events, and
+//! performs the actions. The watchdog does this, and `oarlock run` after the watchdog's death.
+
+use std::future::pending;
+use std::time::Duration;
+
+use oarlock_client::sleep_until;
+use oarlock_platform::{ProcessHandle, platform};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal};
+use tokio::time::sleep;
+
+use crate::cli::run::children::Children;
+use crate::cli::run::log_line;
+use crate::cli::run::process_tree::{ForeignProcesses, ProcessTree};
+use crate::cli::run::state_machine::{Action, Event};
+
+/// Interval for polling a tree whose exit is not reported by SIGCHLD.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct Executor {
+    pub(super) tree: ProcessTree,
+    command_pid: Pid,
+    /// `None` if the command had already exited.
+    command_handle: Option<ProcessHandle>,
+    /// True while only a scan can show that the tree has become empty.
+    pub(super) is_polling: bool,
+    has_warned_of_foreign: bool,
+}
+
+impl Executor {
+    pub(super) fn new(tree: ProcessTree, command_pid: Pid) -> Self {
+        let command_handle = platform().open_process(command_pid, None);
+        Self { tree, command_pid, command_handle, is_polling: false, has_warned_of_foreign: false }
+    }
+
+    /// Waits for the time `wake_at`, the exit of the command, or that of its whole tree.
+    pub(super) async fn next_event(
+        &mut self,
+        children: &mut Children,
+        wake_at: Option<Duration>,
+    ) -> Event {
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until_optional(wake_at) => return Event::Timer,
+                child = children.next() => match child {
+                    Some((pid, status)) if pid == self.command_pid => {
+                        return Event::Exited(status.as_raw());
+                    }
+                    // An adopted orphan only had to be reaped.
+                    Some(_) => {}
+                    // Only a process that adopts orphans has no descendants without children.
+                    None if platform().adopts_orphans() => return Event::TreeEmpty,
+                    None => self.is_polling = true,
+                },
+                () = sleep(POLL_INTERVAL), if self.is_polling => if self.tree.is_empty() {
+                    self.is_polling = false;
+                    return Event::TreeEmpty;
+                },
+            }
+        }
+    }
+
+    pub(super) fn perform(&mut self, action: Action) {
+        let named = |number| Signal::from_named_raw(number).unwrap_or(Signal::TERM);
+        let mut foreign = ForeignProcesses::new();
+        match action {
+            Action::SignalCommand(signal) => {
+                let result = self.command_handle.as_ref().map(|handle| handle.send(named(signal)));
+                if result == Some(Err(Errno::PERM)) {
+                    foreign = self.tree.names();
+                }
+            }
+            Action::SignalTree(signal) => foreign = self.tree.signal(named(signal)),
+            Action::SignalOtherGroups(signal) => foreign = self.tree.signal_others(named(signal)),
+            Action::SignalLeftovers(signal) => foreign = self.tree.signal_remaining(named(signal)),
+            Action::KillTree => foreign = self.tree.kill(),
+            Action::Log(message) => log_line(message),
+            Action::WarnOfLeftovers => self.warn_of_leftovers(),
+            Action::WarnOfDaemons if platform().adopts_orphans() => {}
+            Action::WarnOfDaemons => log_line(
+                "if the command started a daemon, it may still be running; this system does not let \
+                 `oarlock run` adopt a process that has left its parent and its process group",
+            ),
+        }
+
+        if !foreign.is_empty() && !self.has_warned_of_foreign {
+            self.has_warned_of_foreign = true;
+            log_line(&format!(
+                "THE COMMAND IS STILL RUNNING: `oarlock run` has no permission to stop {} or its \
+                 children, which belong to another user; use `sudo oarlock run …` instead",
+                foreign.join(", ")
+            ));
+        }
+    }
+
+    fn warn_of_leftovers(&mut self) {
+        let leftovers = self.tree.names().join(", ");
+        if !leftovers.is_empty() {
+            log_line(&format!(
+                "the command has exited; holding the lock until these processes exit too: {leftovers}"
+            ));
+        }
+    }
+}
+
+async fn sleep_until_optional(deadline: Option<Duration>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
+    }
+}

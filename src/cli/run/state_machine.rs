@@ -1,0 +1,404 @@
+//! The decisions about a running command: when to signal it, when to kill it, and how it has ended.
+//!
+//! [`RunState::step`] takes an event and returns actions. It makes no system call and reads no
+//! clock, so the tests can drive it through any order of events. Times are times since boot.
+//!
+//! ```text
+//!  Running --> Exited -------------------------------> Finished   the command ended by itself
+//!                 |                                       ^
+//!                 +--> Draining --- the tree is empty ----+       it was stopped or killed
+//! ```
+//!
+//! The locks are released only in `Finished`. The watchdog runs this state machine, because it keeps
+//! running if `oarlock run` is killed or suspended. It sends each new state to `oarlock run`, which
+//! continues from the latest one if the watchdog dies.
+
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+
+use crate::cli::signals::is_termination;
+
+/// Time that the descendants of a stopped command get to exit before they are killed.
+const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which the user is told that leftover processes delay the exit.
+const LEFTOVER_WARNING_AFTER: Duration = Duration::from_secs(2);
+/// Interval at which SIGKILL is resent while processes remain.
+const KILL_INTERVAL: Duration = Duration::from_millis(250);
+/// The raw wait status for exit code 1, used if the command's status is unknown.
+const UNKNOWN_STATUS: i32 = 1 << 8;
+const SIGHUP: i32 = Signal::HUP.as_raw();
+const SIGTERM: i32 = Signal::TERM.as_raw();
+
+/// Everything that the decisions depend on.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct RunState {
+    phase: Phase,
+    cause: ExitCause,
+    request: Option<StopRequest>,
+    lease: Lease,
+    /// Time between SIGTERM and SIGKILL, unless the lease ends earlier.
+    stop_before: Duration,
+    /// The latest termination signal to the whole tree.
+    stop_signal: Option<i32>,
+    too_long_at: Option<Duration>,
+    kill_at: Option<Duration>,
+    warn_at: Option<Duration>,
+}
+
+/// The progress of the command. `status` is its raw wait status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Phase {
+    #[default]
+    Running,
+    /// The command has exited, perhaps because of a signal that `oarlock run` has yet to report.
+    Exited {
+        status: i32,
+        is_tree_empty: bool,
+    },
+    /// The command was cut off, and its descendants must not continue its work without the lock.
+    Draining {
+        status: i32,
+    },
+    Finished {
+        status: i32,
+    },
+}
+
+/// The limit that the lease puts on the command.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Lease {
+    /// The lease never expires, or the command may outlive it (`--on-lost warn`).
+    #[default]
+    Unenforced,
+    Until(Deadlines),
+    /// The tree has got SIGTERM, and no renewal postpones its SIGKILL any more.
+    Ending,
+}
+
+/// The times at which the tree gets SIGTERM and SIGKILL unless the lease is renewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deadlines {
+    pub(super) stop_at: Duration,
+    pub(super) kill_at: Duration,
+}
+
+/// The first limit that the command has hit, which determines the exit code of `oarlock run`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ExitCause {
+    #[default]
+    ByItself,
+    Lost,
+    TooLong,
+}
+
+/// Any other reason to stop, which leaves the exit code to the command. Of several reasons, the
+/// last one in this list determines the recorded result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum StopRequest {
+    /// Ctrl-C or Ctrl-\, with its signal. The command may continue and succeed, as `psql` does.
+    Interrupted(i32),
+    WatchdogKilled,
+    /// A termination signal from another process, or a closed terminal.
+    Canceled,
+    GaveWay,
+}
+
+/// The exit status of the command and the circumstances of its exit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CommandExit {
+    pub(super) status: ExitStatus,
+    pub(super) cause: ExitCause,
+    pub(super) request: Option<StopRequest>,
+}
+
+/// How a signal has arrived, which shows whether the command already has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Route {
+    /// The signal has not reached the command.
+    Direct,
+    /// A process has sent the signal to the command's whole process group.
+    Group,
+    /// The terminal has sent the signal to that group.
+    Terminal,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Event {
+    Renewed(Deadlines),
+    /// The lock or the freeze was lost, and the tree must get SIGKILL by this time.
+    Lost(Duration),
+    /// `--give-way` applies to a waiter.
+    GiveWay,
+    Signal(i32, Route),
+    /// SIGHUP from a terminal that was closed.
+    HangUp(Route),
+    /// The time of [`RunState::wake_at`] has come.
+    Timer,
+    /// The command has exited with this raw wait status.
+    Exited(i32),
+    /// `oarlock run` has reported all signals that preceded the exit.
+    ExitConfirmed,
+    /// The command and all its descendants have exited.
+    TreeEmpty,
+    SupervisorDied,
+    WatchdogDied,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    SignalCommand(i32),
+    SignalTree(i32),
+    /// Signal the tree except for the command's process group, which already has the signal.
+    SignalOtherGroups(i32),
+    /// Signal the process groups that the latest signal has not reached.
+    SignalLeftovers(i32),
+    KillTree,
+    Log(&'static str),
+    WarnOfLeftovers,
+    /// Warn that daemons may have survived, if the system cannot find them.
+    WarnOfDaemons,
+}
+
+impl RunState {
+    pub(super) fn new(
+        stop_before: Duration,
+        deadlines: Option<Deadlines>,
+        too_long_at: Option<Duration>,
+    ) -> Self {
+        let lease = deadlines.map_or(Lease::Unenforced, Lease::Until);
+        Self { lease, stop_before, too_long_at, ..Self::default() }
+    }
+
+    /// Applies an event, and returns the actions to perform in order.
+    pub(super) fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
+        if self.exit().is_some() {
+            return Vec::new();
+        }
+
+        let mut actions = match event {
+            Event::Renewed(deadlines) if self.lease != Lease::Ending => {
+                self.lease = Lease::Until(deadlines);
+                Vec::new()
+            }
+            Event::Lost(kill_at) => self.on_loss(kill_at.min(now + self.stop_before)),
+            // A command that is already stopping needs no second signal.
+            Event::GiveWay if self.is_running() && self.stop_signal.is_none() => {
+                self.request_stop(StopRequest::GaveWay, SIGTERM, Route::Direct)
+            }
+            Event::Signal(signal, route) => self.on_signal(signal, route),
+            // Both the shell and the kernel announce a closed terminal.
+            Event::HangUp(route) if self.stop_signal != Some(SIGHUP) => {
+                self.request_stop(StopRequest::Canceled, SIGHUP, route)
+            }
+            Event::Timer => self.on_timer(now),
+            Event::Exited(status) if self.is_running() => {
+                self.phase = Phase::Exited { status, is_tree_empty: false };
+                Vec::new()
+            }
+            Event::TreeEmpty => self.on_empty_tree(),
+            Event::SupervisorDied => self.on_supervisor_death(),
+            // Nothing would stop the command if `oarlock run` were killed too.
+            Event::WatchdogDied if self.is_running() => {
+                self.request = self.request.max(Some(StopRequest::WatchdogKilled));
+                let log = Action::Log("the watchdog process was killed; stopping the command");
+                [vec![log], self.end_by(now + self.stop_before)].concat()
+            }
+            Event::Renewed(_)
+            | Event::GiveWay
+            | Event::HangUp(_)
+            | Event::Exited(_)
+            | Event::ExitConfirmed
+            | Event::WatchdogDied => Vec::new(),
+        };
+
+        // A command that was told to stop is cut off, whichever signals are still unreported.
+        if let Phase::Exited { status, is_tree_empty } = self.phase
+            && (event == Event::ExitConfirmed || self.stop_signal.is_some())
+        {
+            actions.extend(self.judge_exit(now, status, is_tree_empty));
+        }
+        actions
+    }
+
+    /// Returns the time at which [`Event::Timer`] is due.
+    pub(super) fn wake_at(&self) -> Option<Duration> {
+        // A command that has left nothing behind needs its lock no longer.
+        if matches!(self.phase, Phase::Exited { is_tree_empty: true, .. }) {
+            return None;
+        }
+        [self.stop_at(), self.time_limit(), self.kill_at, self.warn_at].into_iter().flatten().min()
+    }
+
+    fn is_running(&self) -> bool {
+        self.phase == Phase::Running
+    }
+
+    /// Whether the state machine waits for [`Event::ExitConfirmed`].
+    pub(super) fn awaits_confirmation(&self) -> bool {
+        matches!(self.phase, Phase::Exited { .. })
+    }
+
+    /// Returns how the command has ended, once there is nothing left to wait for.
+    pub(super) fn exit(&self) -> Option<CommandExit> {
+        let Phase::Finished { status } = self.phase else { return None };
+        let status = ExitStatus::from_raw(status);
+        Some(CommandExit { status, cause: self.cause, request: self.request })
+    }
+
+    fn stop_at(&self) -> Option<Duration> {
+        let Lease::Until(deadlines) = self.lease else { return None };
+        Some(deadlines.stop_at)
+    }
+
+    /// Returns the time of `--at-most` while it applies. After a loss, SIGKILL is already scheduled.
+    fn time_limit(&self) -> Option<Duration> {
+        let applies = self.cause == ExitCause::ByItself && !self.awaits_confirmation();
+        self.too_long_at.filter(|_| applies)
+    }
+
+    /// Services use SIGHUP, SIGUSR1 and SIGUSR2 to reload or rotate logs, so these concern only the
+    /// command. Termination signals concern the whole tree.
+    fn on_signal(&mut self, signal: i32, route: Route) -> Vec<Action> {
+        if signal == SIGHUP || !is_termination_number(signal) {
+            let is_missing = route == Route::Direct && self.is_running();
+            return if is_missing { vec![Action::SignalCommand(signal)] } else { Vec::new() };
+        }
+        if route != Route::Terminal {
+            return self.request_stop(StopRequest::Canceled, signal, route);
+        }
+
+        // The command decides what a key means, and its exit shows the decision.
+        if !matches!(self.phase, Phase::Draining { .. }) {
+            self.request = self.request.max(Some(StopRequest::Interrupted(signal)));
+        }
+        Vec::new()
+    }
+
+    /// Asks the tree to exit, without a time limit.
+    fn request_stop(&mut self, request: StopRequest, signal: i32, route: Route) -> Vec<Action> {
+        self.request = self.request.max(Some(request));
+        self.stop_signal = Some(signal);
+        match route {
+            Route::Direct => vec![Action::SignalTree(signal)],
+            Route::Group | Route::Terminal => vec![Action::SignalOtherGroups(signal)],
+        }
+    }
+
+    /// Sends SIGTERM unless that was done before, and schedules SIGKILL no later than `kill_at` and
+    /// the lease deadline.
+    fn end_by(&mut self, kill_at: Duration) -> Vec<Action> {
+        self.schedule_kill(kill_at);
+        match std::mem::replace(&mut self.lease, Lease::Ending) {
+            Lease::Ending => return Vec::new(),
+            Lease::Until(deadlines) => self.schedule_kill(deadlines.kill_at),
+            Lease::Unenforced => {}
+        }
+        self.stop_signal = Some(SIGTERM);
+        vec![Action::SignalTree(SIGTERM)]
+    }
+
+    fn schedule_kill(&mut self, kill_at: Duration) {
+        self.kill_at = Some(self.kill_at.map_or(kill_at, |scheduled| scheduled.min(kill_at)));
+    }
+
+    fn on_loss(&mut self, kill_at: Duration) -> Vec<Action> {
+        if self.cause == ExitCause::ByItself {
+            self.cause = ExitCause::Lost;
+        }
+        self.end_by(kill_at)
+    }
+
+    /// Handles the most urgent timer that is due.
+    fn on_timer(&mut self, now: Duration) -> Vec<Action> {
+        let is_due = |time: Option<Duration>| time.is_some_and(|time| time <= now);
+        if is_due(self.stop_at()) {
+            self.on_loss(now + self.stop_before)
+        } else if is_due(self.kill_at) {
+            self.kill_at = Some(now + KILL_INTERVAL);
+            vec![Action::KillTree]
+        } else if is_due(self.time_limit()) {
+            self.on_too_long(now + self.stop_before)
+        } else if is_due(self.warn_at) {
+            self.warn_at = None;
+            vec![Action::WarnOfLeftovers]
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn on_too_long(&mut self, kill_at: Duration) -> Vec<Action> {
+        self.cause = ExitCause::TooLong;
+        let log = vec![Action::Log("the command exceeded --at-most; stopping it")];
+
+        // A command that is already stopping gets no second signal, on which Terraform would exit
+        // without saving its state.
+        if self.stop_signal.is_some() {
+            self.schedule_kill(kill_at);
+            return log;
+        }
+        [log, self.end_by(kill_at)].concat()
+    }
+
+    /// Stops the tree, because nothing renews the lock any more.
+    fn on_supervisor_death(&mut self) -> Vec<Action> {
+        // With `--on-lost warn`, the command may outlive its lock. Nobody reads this status.
+        if self.lease == Lease::Unenforced && self.kill_at.is_none() {
+            self.phase = Phase::Finished { status: UNKNOWN_STATUS };
+            return Vec::new();
+        }
+        self.end_by(Duration::MAX)
+    }
+
+    /// Decides whether the command's descendants may keep running. They may outlive a command that
+    /// exited by itself, but not one that was told to stop or died of a signal.
+    fn judge_exit(&mut self, now: Duration, status: i32, is_tree_empty: bool) -> Vec<Action> {
+        let exit_status = ExitStatus::from_raw(status);
+        let is_interrupted = self.request.is_some() && !exit_status.success();
+        if self.stop_signal.is_none() && !is_interrupted && exit_status.signal().is_none() {
+            // A command that handles Ctrl-C and exits with 0 has succeeded, as in a shell.
+            self.request = None;
+            self.phase = Phase::Finished { status };
+            return Vec::new();
+        }
+
+        self.phase = Phase::Draining { status };
+        if is_tree_empty {
+            return self.on_empty_tree();
+        }
+        self.warn_at = Some(now + LEFTOVER_WARNING_AFTER);
+        self.schedule_kill(now + LEFTOVER_TIMEOUT);
+
+        // The leftovers get the signal that terminated the command, unless it was one of a crash.
+        let fatal_signal = exit_status.signal().filter(|signal| is_termination_number(*signal));
+        let signal = fatal_signal.or(self.stop_signal).unwrap_or(SIGTERM);
+        if is_interrupted && self.stop_signal.is_none() {
+            return vec![Action::SignalOtherGroups(signal)];
+        }
+        vec![Action::SignalLeftovers(signal)]
+    }
+
+    fn on_empty_tree(&mut self) -> Vec<Action> {
+        let status = match self.phase {
+            Phase::Exited { status, .. } => {
+                self.phase = Phase::Exited { status, is_tree_empty: true };
+                return Vec::new();
+            }
+            // The status was lost with the watchdog.
+            Phase::Running => {
+                self.request = self.request.max(Some(StopRequest::WatchdogKilled));
+                UNKNOWN_STATUS
+            }
+            Phase::Draining { status } | Phase::Finished { status } => status,
+        };
+        self.phase = Phase::Finished { status };
+        vec![Action::WarnOfDaemons]
+    }
+}
+
+fn is_termination_number(signal: i32) -> bool {
+    Signal::from_named_raw(signal).is_some_and(is_termination)
+}
