@@ -107,6 +107,9 @@ enum CliCommand {
     /// Watchdog of `oarlock run`, which stops the command if the lock is not renewed
     #[command(hide = true)]
     RunGuard,
+    /// Helper of `oarlock run`, which shows whether a signal was sent to its whole process group
+    #[command(hide = true)]
+    RunWitness,
     Renew(renew_release::RenewArgs),
     Release(renew_release::ReleaseArgs),
     Lock(lock_unlock::LockArgs),
@@ -292,7 +295,8 @@ impl CliCommand {
             | Self::Options
             | Self::ExitCodes
             | Self::Version
-            | Self::RunGuard => false,
+            | Self::RunGuard
+            | Self::RunWitness => false,
             Self::Tokens(args) => !matches!(args, tokens::TokensCommand::BreakGlass),
             Self::Doctor(args) => args.config.is_none(),
             _ => true,
@@ -355,7 +359,8 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Doctor(args) => on_runtime(1, doctor::run(globals, args)),
         CliCommand::Status(_) => on_runtime(1, status::status(globals)),
         CliCommand::Run(run) => on_runtime(1, run::run(globals, *run)),
-        CliCommand::RunGuard => on_runtime(1, run::run_watchdog()),
+        CliCommand::RunGuard => as_run_helper(run::run_watchdog()),
+        CliCommand::RunWitness => as_run_helper(run::run_witness()),
 
         // The load generators use all cores.
         CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),
@@ -415,6 +420,13 @@ fn run_node(args: serve::ServeArgs) -> Result<(), CliError> {
              core), or raise the limit on processes (`ulimit -u`)"
         ))
     })?
+}
+
+/// Runs a helper process of `oarlock run`. It fails if a user starts it by hand, without a socket.
+fn as_run_helper(work: impl Future<Output = io::Result<()>>) -> Result<(), CliError> {
+    let to_error =
+        |error| CliError::usage(format!("this command is internal to `oarlock run`: {error}"));
+    on_runtime(1, async { work.await.map_err(to_error) })
 }
 
 /// Runs a command that contacts the cluster, with a diagnosis if no node responds.

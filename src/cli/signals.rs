@@ -55,6 +55,13 @@ impl Signals {
         yield_now().await;
         self.next().now_or_never()
     }
+
+    /// Discards `signal`, and returns true if it had arrived.
+    pub(super) async fn take(&mut self, signal: Signal) -> bool {
+        yield_now().await;
+        let stream = self.0.iter_mut().find(|(registered, _)| *registered == signal);
+        stream.is_some_and(|(_, stream)| stream.recv().now_or_never().is_some())
+    }
 }
 
 /// Clears the inherited signal mask of this thread, and so of the processes that it starts. A

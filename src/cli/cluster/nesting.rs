@@ -273,13 +273,12 @@ impl EnclosingGrant {
         for _ in &processes {
             let Some(parent) = find(child.parent) else { return false };
             let child_count = processes.iter().filter(|other| other.parent == parent.id()).count();
-            // A watchdog and its parent, `oarlock run`, wait for their child in an event loop,
-            // which `is_waiting_for_child` does not detect.
-            let is_waiting = watchdogs.contains(&parent.id())
-                || watchdogs.contains(&child.id())
-                || platform().is_waiting_for_child(parent.pid);
+            // A watchdog and its parent, `oarlock run`, wait in an event loop, which
+            // `is_waiting_for_child` does not detect. On a terminal, that parent has a second helper.
+            let is_waiting =
+                watchdogs.contains(&parent.id()) || platform().is_waiting_for_child(parent.pid);
             // An ancestor that has another child, or is not waiting, may exit before this process.
-            if child_count > 1 || !is_waiting {
+            if !watchdogs.contains(&child.id()) && (child_count > 1 || !is_waiting) {
                 return false;
             }
             if parent.id() == self.watchdog {

@@ -20,7 +20,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Executor {
     pub(super) tree: ProcessTree,
-    command_pid: Pid,
+    pub(super) command_pid: Pid,
     /// `None` if the command had already exited.
     command_handle: Option<ProcessHandle>,
     /// True while only a scan can show that the tree has become empty.

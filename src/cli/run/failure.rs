@@ -86,6 +86,12 @@ impl Failure {
             (_, Some(StopRequest::WatchdogKilled), _) => {
                 "the watchdog of the command was killed".to_owned()
             }
+            // Ctrl-C is a cancellation if it has killed the command, or the child of its shell.
+            (_, Some(StopRequest::Interrupted(key)), signal)
+                if signal == Some(key) || code == 128 + key =>
+            {
+                return Some(Self::stopped("the command was told to terminate"));
+            }
             (_, _, Some(signal)) => format!("the command was killed by signal {signal}"),
             _ if code == 0 => return None,
             (_, interrupt, None) => {
@@ -294,6 +300,15 @@ mod tests {
         ] {
             let exit = CommandExit { cause, request, ..exit_with(0) };
             assert_eq!(classify(exit), Some((WorkResult::Stopped, is_kept)), "{exit:?}");
+        }
+    }
+
+    #[test]
+    fn command_killed_by_ctrl_c_keeps_no_lock() {
+        for status in [2, 130 << 8] {
+            let exit =
+                CommandExit { request: Some(StopRequest::Interrupted(2)), ..exit_with(status) };
+            assert_eq!(classify(exit), Some((WorkResult::Stopped, false)));
         }
     }
 

@@ -1,6 +1,6 @@
-//! The protocol between `oarlock run` and its watchdog process.
+//! The protocol between `oarlock run` and its helper processes, the watchdog and the witness.
 //!
-//! Each message is one line of JSON on a Unix socket, which the watchdog receives as its stdin. The
+//! Each message is one line of JSON on a Unix socket, which the helper receives as its stdin. The
 //! first message passes the real stdin as a file descriptor, for the command to inherit.
 //!
 //! Deadlines are absolute times since boot, so that a delay in reading them does not extend them.
@@ -11,7 +11,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
@@ -25,8 +25,8 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::cli::run::process_tree::WATCHDOG_NAME;
 use crate::cli::run::state_machine::RunState;
+use crate::cli::run::terminal::Placement;
 
 /// The first message to the watchdog. All later ones are events for its state machine.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,6 +34,7 @@ pub(super) struct Start {
     pub(super) command: Vec<OsString>,
     /// Added to the inherited environment.
     pub(super) variables: Vec<(OsString, OsString)>,
+    pub(super) placement: Placement,
     pub(super) state: RunState,
 }
 
@@ -52,7 +53,7 @@ pub(super) enum WatchdogReport {
     Suspended,
 }
 
-/// One end of the socket between `oarlock run` and the watchdog.
+/// One end of the socket between `oarlock run` and a helper process.
 pub(super) struct IpcChannel {
     lines: Lines<BufReader<OwnedReadHalf>>,
     writer: OwnedWriteHalf,
@@ -78,40 +79,42 @@ impl IpcChannel {
     }
 }
 
-/// The handle through which `oarlock run` controls its watchdog process.
-pub(super) struct WatchdogProcess {
+/// The handle through which `oarlock run` talks to a helper process. The helper exits, or stops the
+/// command, when the handle is dropped.
+pub(super) struct HelperProcess {
     channel: IpcChannel,
-    /// The process id of the watchdog, which is also the process group id of the command.
     pub(super) pid: Pid,
 }
 
-impl WatchdogProcess {
-    /// Spawns the watchdog in a new process group.
-    pub(super) fn start() -> io::Result<Self> {
-        // The socket takes the place of the watchdog's stdin, so the real stdin is sent over it.
-        let (own_end, watchdog_end) = UnixStream::pair()?;
+impl HelperProcess {
+    /// Spawns the hidden command `name` of this binary, in the process group of this process or in a
+    /// new one.
+    pub(super) fn start(name: &str, shares_group: bool) -> io::Result<Self> {
+        // The socket takes the place of the helper's stdin, so the real stdin is sent over it.
+        let (own_end, helper_end) = UnixStream::pair()?;
         send_descriptor(&own_end, io::stdin())?;
 
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("run-guard").process_group(0).stdin(Stdio::from(OwnedFd::from(watchdog_end)));
-        command.arg0(WATCHDOG_NAME);
-        let pid = Pid::from_child(&command.spawn()?);
-        Ok(Self { channel: IpcChannel::new(own_end)?, pid })
+        command.arg0(name).arg(name).stdin(OwnedFd::from(helper_end));
+        if !shares_group {
+            command.process_group(0);
+        }
+        Ok(Self { pid: Pid::from_child(&command.spawn()?), channel: IpcChannel::new(own_end)? })
     }
 
     pub(super) async fn send(&mut self, message: &impl Serialize) {
-        self.channel.send(message).await;
-        // The watchdog may have been suspended together with the command.
+        // The helper may have been suspended together with the command.
         let _ = kill_process(self.pid, Signal::CONT);
+        self.channel.send(message).await;
     }
 
-    /// Receives the next report. Returns `None` if the watchdog has exited.
-    pub(super) async fn next(&mut self) -> Option<WatchdogReport> {
+    /// Receives the next message. Returns `None` if the helper has exited.
+    pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Option<T> {
         self.channel.next().await
     }
 }
 
-/// Called in the watchdog. Returns the channel to `oarlock run` and the stdin for the command.
+/// Called in a helper. Returns the channel to `oarlock run` and the stdin for the command.
 pub(super) fn connect_to_supervisor() -> io::Result<(IpcChannel, OwnedFd)> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let command_stdin = receive_descriptor(&socket)?;

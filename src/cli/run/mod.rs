@@ -16,6 +16,9 @@
 //! The watchdog starts before the command, so the command never runs unsupervised. If either
 //! `oarlock run` or the watchdog is killed, the other one terminates the command.
 //!
+//! On a terminal, the command stays in the caller's process group, as `terminal` explains. A third
+//! process, the `witness`, then shows which signals the command has already received.
+//!
 //! # Phases
 //!
 //! 1. `program` checks that the command is executable, and `setup` starts the watchdog.
@@ -56,6 +59,7 @@ mod state_machine;
 mod supervise;
 mod terminal;
 mod watchdog;
+mod witness;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -93,7 +97,9 @@ use retry::Retrier;
 use setup::RunSetup;
 use state_machine::{CommandExit, ExitCause, StopRequest};
 use supervise::{Supervisor, lock_names};
+use terminal::Placement;
 pub(super) use watchdog::run_watchdog;
+pub(super) use witness::run_witness;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
 const NO_CLUSTER: u8 = 69;
@@ -439,7 +445,7 @@ async fn conclude(
     caller: &Caller,
     acquired_at: Duration,
 ) -> CliError {
-    let RunSetup { mut signals, mut children, terminal, .. } = setup;
+    let RunSetup { mut signals, mut children, terminal, placement, .. } = setup;
     let names = lock_names(&lock);
     let leases = lock.leases().to_vec();
     let holder_name = caller.holder.as_deref();
@@ -470,11 +476,11 @@ async fn conclude(
         children.reap_during(give_way::release_persistent(client, holder_name, &leases)).await;
     }
 
-    // Ctrl-C has reached only the command's process group. A calling script needs it too, and so
-    // does an enclosing `oarlock run`, which would otherwise see an ordinary failure.
+    // In a separate process group, only the command has got Ctrl-C. A calling script needs it too,
+    // and so does an enclosing `oarlock run`, which would otherwise see an ordinary failure.
     if let Some(StopRequest::Interrupted(number)) = exit.request
         && let Some(signal) = Signal::from_named_raw(number)
-        && exit.cause == ExitCause::ByItself
+        && placement != Placement::Shared
     {
         let _ = kill_current_process_group(signal);
     }

@@ -8,8 +8,8 @@
 //! in the process group of the command or of a member. That misses a daemon which left the group
 //! and lost its parent between two scans, so the user gets a warning.
 //!
-//! A scan can also fail, or omit processes. The group in which the command started is then signalled
-//! as a whole, whether the scan shows its members or not.
+//! A scan can also fail, or omit processes. If the command has a separate process group, that group
+//! is then signalled as a whole, whether the scan shows its members or not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +20,12 @@ use rustix::process::{
     test_kill_process_group, waitid,
 };
 
+use crate::cli::run::terminal::CommandGroup;
+
 /// The process name of the watchdog. It differs from the binary's name, so that the watchdog
 /// survives `killall -9 oarlock` and `pkill -9 -f 'oarlock run'`, and can terminate the command.
 pub(super) const WATCHDOG_NAME: &str = "run-guard";
+pub(super) const WITNESS_NAME: &str = "run-witness";
 /// A program that leads its own process group and forwards signals to it. Only the leader is
 /// signalled, because Terraform and others treat a second signal as a request to exit without
 /// saving their state.
@@ -48,13 +51,16 @@ impl EarlierProcesses {
     pub(super) fn scan() -> Self {
         Self { listed: platform().processes(), has_children: has_children() }
     }
+
+    pub(super) fn is_complete(&self) -> bool {
+        is_complete(&self.listed)
+    }
 }
 
 /// All descendants of a root process, excluding the root itself.
 pub(super) struct ProcessTree {
     root: Pid,
-    /// The process group in which the command starts. The watchdog leads it.
-    command_group: Pid,
+    command_group: CommandGroup,
     /// The members at the latest scan. Empty on a system that adopts orphans.
     tracked: MemberIds,
     /// Unrelated children of the root. They and their descendants are not part of the tree.
@@ -69,7 +75,7 @@ pub(super) struct ProcessTree {
 }
 
 impl ProcessTree {
-    pub(super) fn below(root: Pid, command_group: Pid) -> Self {
+    pub(super) fn below(root: Pid, command_group: CommandGroup) -> Self {
         Self {
             root,
             command_group,
@@ -151,7 +157,7 @@ impl ProcessTree {
         }
 
         // The id of a process group is the id of its leader.
-        process.group == self.command_group.as_raw_pid()
+        matches!(self.command_group, CommandGroup::Separate(group) if group.as_raw_pid() == process.group)
             || member_pids.contains(&process.group)
             || self.tracked.contains(&member_id(process))
     }
@@ -170,7 +176,7 @@ impl ProcessTree {
     fn members_except<'a>(
         &self,
         processes: &'a [Process],
-        is_skipped: fn(&Process) -> bool,
+        is_skipped: impl Fn(&Process) -> bool,
     ) -> Vec<&'a Process> {
         let mut children_by_parent: BTreeMap<i32, Vec<&Process>> = BTreeMap::new();
         for process in processes {
@@ -204,7 +210,9 @@ impl ProcessTree {
         if !is_complete(&processes) {
             // An earlier child may wait for this process to exit, as `tee` in `> >(tee log)` does.
             let has_related_children = !self.had_children && has_children();
-            if has_related_children || test_kill_process_group(self.command_group).is_ok() {
+            let is_group_empty = matches!(self.command_group,
+                CommandGroup::Separate(group) if test_kill_process_group(group).is_err());
+            if has_related_children || !is_group_empty {
                 return false;
             }
         }
@@ -220,7 +228,7 @@ impl ProcessTree {
 
     /// Like [`Self::signal`], after the command's group has received the signal from elsewhere.
     pub(super) fn signal_others(&mut self, signal: Signal) -> ForeignProcesses {
-        self.signalled_groups = BTreeSet::from([self.command_group.as_raw_pid()]);
+        self.signalled_groups = BTreeSet::from([self.command_group.id()]);
         self.forwarded_groups.clear();
         self.signal_remaining(signal)
     }
@@ -230,8 +238,20 @@ impl ProcessTree {
     /// up, is in an already signalled group and is spared. Returns the live processes that cannot
     /// be signalled because they belong to another user.
     pub(super) fn signal_remaining(&mut self, signal: Signal) -> ForeignProcesses {
+        // In a shared group, the members are signalled one by one. They are stopped meanwhile, so
+        // that none can fork a child that the signal would miss.
+        let mut stopped = Vec::new();
+        if let CommandGroup::Shared(group) = self.command_group
+            && self.signalled_groups.insert(group)
+        {
+            stopped = self.stop_all(Some(group));
+        }
+
         let processes = self.scan();
-        self.signal_remaining_of(&processes, signal)
+        let mut foreign = self.signal_remaining_of(&processes, signal);
+        foreign.extend(send_to_each(&stopped, signal));
+        send_to_each(&stopped, Signal::CONT);
+        foreign
     }
 
     /// Signals the descendants in the scan `processes` whose group is not in `signalled_groups`
@@ -242,23 +262,20 @@ impl ProcessTree {
         let member_pids = self.member_pids(processes);
 
         // The loop below reaches a group only through a member that the scan shows.
-        let command_group = self.command_group.as_raw_pid();
+        let command_group = self.command_group.id();
         let shows_command_group = processes
             .iter()
             .any(|process| process.group == command_group && member_pids.contains(&process.id()));
-        if !is_complete(processes)
+        if let CommandGroup::Separate(group) = self.command_group
+            && !is_complete(processes)
             && !shows_command_group
             && self.signalled_groups.insert(command_group)
         {
-            let _ = send_to_group(self.command_group, signal);
+            let _ = send_to_group(group, signal);
         }
 
-        // A nested `oarlock run` forwards the signal itself, so the subtree of its watchdog would
-        // get the signal twice.
-        let targets = self.members_except(processes, |process| process.name == WATCHDOG_NAME);
-
         let mut foreign = ForeignProcesses::new();
-        for member in targets {
+        for member in self.members_except(processes, is_helper) {
             let result = self.signal_member(member, signal, processes, &member_pids);
 
             // macOS also denies a signal to a group whose members have all just exited, so the
@@ -310,8 +327,7 @@ impl ProcessTree {
         self.signalled_groups.insert(group);
         match Pid::from_raw(group) {
             Some(group) => send_to_group(group, signal),
-            // Group 0 is outside this container. The command starts in the watchdog's group and
-            // cannot join an outside one, so this process is not part of the command.
+            // Group 0 is outside this container. The command can only be in it as a shared group.
             None => Ok(()),
         }
     }
@@ -319,22 +335,16 @@ impl ProcessTree {
     /// Sends SIGKILL to all descendants. They are all stopped first, so that none can fork, or
     /// observe the death of another and proceed to its next step.
     pub(super) fn kill(&mut self) -> ForeignProcesses {
-        let stopped = self.stop_all();
-
-        // Children are killed first, because the kernel resumes the stopped members of a process
-        // group that becomes orphaned.
-        let mut foreign = ForeignProcesses::new();
-        for member in stopped.iter().rev() {
-            if send_if_same(member, Signal::KILL) == Err(Errno::PERM) {
-                foreign.push(describe(member));
-            }
-        }
+        let stopped = self.stop_all(None);
+        let foreign = send_to_each(&stopped, Signal::KILL);
 
         // A scan can fail, or omit processes that `/proc` hides (`hidepid`). Those can be reached
         // only through their groups. The command's group comes last, because the watchdog is in it.
         if !is_complete(&self.scan()) {
-            let leaders = stopped.iter().filter(|member| member.group == member.id());
-            for group in leaders.map(|leader| leader.pid).chain([self.command_group]) {
+            for leader in stopped.iter().filter(|member| member.group == member.id()) {
+                let _ = kill_process_group(leader.pid, Signal::KILL);
+            }
+            if let CommandGroup::Separate(group) = self.command_group {
                 let _ = kill_process_group(group, Signal::KILL);
             }
         }
@@ -342,8 +352,9 @@ impl ProcessTree {
     }
 
     /// Sends SIGSTOP to all live descendants, including those that are forked meanwhile. Returns
-    /// them, with parents before their children.
-    fn stop_all(&mut self) -> Vec<Process> {
+    /// them, with parents before their children. With a `group`, stops only those in that process
+    /// group that a signal to the tree should reach.
+    fn stop_all(&mut self, group: Option<i32>) -> Vec<Process> {
         let mut stopped = Vec::new();
         let mut seen = MemberIds::new();
         let mut unchanged_scans = 0;
@@ -351,7 +362,9 @@ impl ProcessTree {
         // command that forks endlessly.
         for _ in 0..ROUNDS_MAX {
             let processes = self.scan();
-            let mut new_members = self.members(&processes);
+            let mut new_members =
+                self.members_except(&processes, |process| group.is_some() && is_helper(process));
+            new_members.retain(|member| group.is_none_or(|group| member.group == group));
             new_members.retain(|member| seen.insert(member_id(member)));
 
             // A scan misses a process whose parent exits during that scan, so two consecutive scans
@@ -362,13 +375,19 @@ impl ProcessTree {
             }
 
             for member in new_members.into_iter().filter(|member| !member.is_dead) {
-                // If this fails, so does the SIGKILL that follows, which reports it.
+                // If this fails, so does the signal that follows, which reports it.
                 let _ = send_if_same(member, Signal::STOP);
                 stopped.push(member.clone());
             }
         }
         stopped
     }
+}
+
+/// Whether a process is a helper of a nested `oarlock run`. That run forwards a signal itself, so the
+/// subtree of its watchdog would get the signal twice, and its witness would suppress the forwarding.
+fn is_helper(process: &Process) -> bool {
+    [WATCHDOG_NAME, WITNESS_NAME].contains(&process.name.as_str())
 }
 
 /// Whether a scan shows all processes.
@@ -397,6 +416,13 @@ fn send_if_same(process: &Process, signal: Signal) -> Result<()> {
     handle.ok_or(Errno::SRCH)?.send(signal)
 }
 
+/// Signals stopped processes, children first. The kernel resumes the stopped members of a process
+/// group that becomes orphaned, and `su` suspends itself if it sees a stopped child.
+fn send_to_each(stopped: &[Process], signal: Signal) -> ForeignProcesses {
+    let is_denied = |member: &&Process| send_if_same(member, signal) == Err(Errno::PERM);
+    stopped.iter().rev().filter(is_denied).map(describe).collect()
+}
+
 /// Sends a signal followed by SIGCONT, because a stopped process handles signals only after it
 /// resumes.
 fn send(pid: Pid, signal: Signal) -> Result<()> {
@@ -421,7 +447,7 @@ mod tests {
 
     fn tree() -> ProcessTree {
         let root = Pid::from_raw(ROOT).expect("the PID is positive");
-        ProcessTree::below(root, root)
+        ProcessTree::below(root, CommandGroup::Separate(root))
     }
 
     /// Creates a process table from rows of id, parent and process group.
@@ -459,7 +485,7 @@ mod tests {
         let mut child =
             Command::new("sleep").arg("60").process_group(0).spawn().expect("sleep starts");
         let group = Pid::from_child(&child);
-        let mut tree = ProcessTree::below(group, group);
+        let mut tree = ProcessTree::below(group, CommandGroup::Separate(group));
 
         // The first signal is harmless, and a second one would kill the child.
         tree.signal_remaining_of(&[], Signal::CONT);

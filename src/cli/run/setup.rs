@@ -7,10 +7,10 @@ use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::run::children::Children;
-use crate::cli::run::ipc::WatchdogProcess;
+use crate::cli::run::ipc::HelperProcess;
 use crate::cli::run::log_line;
-use crate::cli::run::process_tree::EarlierProcesses;
-use crate::cli::run::terminal::{BRIEF_WAIT, Terminal};
+use crate::cli::run::process_tree::{EarlierProcesses, WATCHDOG_NAME, WITNESS_NAME};
+use crate::cli::run::terminal::{BRIEF_WAIT, Placement, Terminal};
 use crate::cli::signals::{FORWARDED_SIGNALS, Signals, is_termination};
 
 /// The signal handlers, terminal and watchdog process that `oarlock run` prepares before it
@@ -20,7 +20,10 @@ pub(super) struct RunSetup {
     pub(super) terminal: Option<Terminal>,
     pub(super) children: Children,
     pub(super) earlier_processes: EarlierProcesses,
-    pub(super) watchdog: WatchdogProcess,
+    pub(super) placement: Placement,
+    pub(super) watchdog: HelperProcess,
+    /// Exists only while the command shares the process group of this process.
+    pub(super) witness: Option<HelperProcess>,
 }
 
 impl RunSetup {
@@ -50,10 +53,18 @@ impl RunSetup {
             );
         }
 
-        let watchdog = WatchdogProcess::start().map_err(|error| {
-            CliError::node(format!("cannot start the watchdog process: {error}"))
-        })?;
-        Ok(Self { signals, terminal: Terminal::open(), children, earlier_processes, watchdog })
+        let terminal = Terminal::open();
+        let can_find_descendants = platform().adopts_orphans() && earlier_processes.is_complete();
+        let placement = Placement::choose(terminal.is_some(), can_find_descendants);
+        let shares_group = placement == Placement::Shared;
+        let start = |name| {
+            HelperProcess::start(name, shares_group).map_err(|error| {
+                CliError::node(format!("cannot start the watchdog process: {error}"))
+            })
+        };
+        let watchdog = start(WATCHDOG_NAME)?;
+        let witness = shares_group.then(|| start(WITNESS_NAME)).transpose()?;
+        Ok(Self { signals, terminal, children, earlier_processes, placement, watchdog, witness })
     }
 
     /// Fails if a termination signal has arrived before the start of the command.

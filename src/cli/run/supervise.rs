@@ -18,8 +18,10 @@ use crate::cli::run::setup::{RunSetup, is_hang_up};
 use crate::cli::run::state_machine::{
     Action, CommandExit, Deadlines, Event, ExitCause, Route, RunState,
 };
-use crate::cli::run::terminal::{BRIEF_WAIT, JobControl};
+use crate::cli::run::terminal::{BRIEF_WAIT, CommandGroup, JobControl, process_group};
+use crate::cli::run::witness::{route_of, take_route};
 use crate::cli::run::{LOST, OnLost, RunArgs, log_line};
+use crate::cli::signals::FORWARDED_SIGNALS;
 
 /// Maximum margin between SIGKILL and the local lease deadline.
 const KILL_BEFORE_MAX: Duration = Duration::from_secs(2);
@@ -49,6 +51,12 @@ impl<'a> Supervisor<'a> {
         lock: &LockGuard,
         variables: Vec<(OsString, OsString)>,
     ) -> Result<Self, CliError> {
+        // The command cannot have received the signals that its group got during the wait.
+        if let Some(witness) = &mut setup.witness {
+            for signal in FORWARDED_SIGNALS {
+                take_route(witness, signal).await;
+            }
+        }
         setup.check_interrupted().await?;
         if !lock.is_held() {
             let message = "the lock was lost before the command started; use a longer --ttl";
@@ -60,22 +68,39 @@ impl<'a> Supervisor<'a> {
             deadlines(lock.trust(), stop_before).filter(|_| args.on_lost == OnLost::End);
         let too_long_at = args.at_most.map(|at_most| since_boot().saturating_add(at_most));
         let state = RunState::new(stop_before, deadlines, too_long_at);
-        setup.watchdog.send(&Start { command: args.command.clone(), variables, state }).await;
+        let (command, placement) = (args.command.clone(), setup.placement);
+        setup.watchdog.send(&Start { command, variables, placement, state }).await;
 
-        let command_group = setup.watchdog.pid;
-        let job_control = JobControl::new(getpid(), command_group);
-        let tree = ProcessTree::below(getpid(), command_group).excluding(&setup.earlier_processes);
-        let command_pid = match setup.watchdog.next().await {
-            Some(WatchdogReport::Started(pid)) => Pid::from_raw(pid),
-            Some(WatchdogReport::NotStarted(exit_code, message)) => {
-                return Err(CliError::exit(exit_code, message));
-            }
-            Some(_) | None => None,
-        };
-        let Some(command_pid) = command_pid else { return Err(abort_start(setup, tree).await) };
+        let report = setup.watchdog.next().await;
+        let group = CommandGroup::of(placement, setup.watchdog.pid);
+        let job_control = group.job_control(getpid());
+        let tree = ProcessTree::below(getpid(), group).excluding(&setup.earlier_processes);
+        if let Some(WatchdogReport::Started(pid)) = report
+            && let Some(command_pid) = Pid::from_raw(pid)
+        {
+            let executor = Executor::new(tree, command_pid);
+            return Ok(Self {
+                args,
+                setup,
+                stop_before,
+                job_control,
+                state,
+                executor,
+                has_watchdog: true,
+            });
+        }
 
-        let executor = Executor::new(tree, command_pid);
-        Ok(Self { args, setup, stop_before, job_control, state, executor, has_watchdog: true })
+        if let Some(job_control) = job_control {
+            job_control.return_terminal();
+        }
+        if let Some(WatchdogReport::NotStarted(exit_code, message)) = report {
+            return Err(CliError::exit(exit_code, message));
+        }
+        kill_orphans(&mut setup, tree).await;
+        setup.check_interrupted().await?;
+        Err(CliError::node(
+            "the watchdog process was killed; the command was stopped or did not start",
+        ))
     }
 
     /// Waits until the command has exited and, if it was cut off, its descendants too. Losing
@@ -109,7 +134,7 @@ impl<'a> Supervisor<'a> {
                 event = self.executor.next_event(&mut self.setup.children, wake_at) => {
                     self.step_without_watchdog(event).await;
                 }
-                signal = self.setup.signals.next() => self.on_signal(signal, Route::Direct).await,
+                signal = self.setup.signals.next() => self.on_own_signal(signal).await,
                 Some(trust) = renewals.next(), if self.args.on_lost == OnLost::End => {
                     if let Some(deadlines) = deadlines(trust, self.stop_before) {
                         self.dispatch(Event::Renewed(deadlines)).await;
@@ -128,6 +153,7 @@ impl<'a> Supervisor<'a> {
             }
         };
 
+        self.setup.witness = None;
         if let Some(job_control) = &self.job_control {
             job_control.return_terminal();
         }
@@ -187,10 +213,26 @@ impl<'a> Supervisor<'a> {
                 }
             }
             self.has_watchdog = false;
+            // The witness would count as a part of the tree.
+            self.setup.witness = None;
             // This process may have unrelated children, so their end is not that of the tree.
             self.executor.is_polling = true;
         }
         self.step(event);
+    }
+
+    async fn on_own_signal(&mut self, signal: Signal) {
+        let mut route = Route::Direct;
+        if let Some(witness) = &mut self.setup.witness {
+            route = route_of(witness, signal, &mut self.setup.signals).await;
+        }
+
+        // A signal to the shared group misses a command that has left it, as `timeout` does.
+        let command_group = process_group(self.executor.command_pid);
+        if command_group.is_some() && command_group != process_group(getpid()) {
+            route = Route::Direct;
+        }
+        self.on_signal(signal, route).await;
     }
 
     async fn on_signal(&mut self, signal: Signal, route: Route) {
@@ -208,7 +250,7 @@ impl<'a> Supervisor<'a> {
     /// later signal stays pending, and ends the wait of `--at-least`.
     async fn confirm_exit(&mut self) {
         while let Some(signal) = self.setup.signals.pending().await {
-            self.on_signal(signal, Route::Direct).await;
+            self.on_own_signal(signal).await;
         }
         self.dispatch(Event::ExitConfirmed).await;
 
@@ -236,7 +278,7 @@ impl<'a> Supervisor<'a> {
 
 /// Handles a watchdog that has died before its first report. It may have started the command, which
 /// must be dead before the caller releases the lock.
-async fn abort_start(mut setup: RunSetup, tree: ProcessTree) -> CliError {
+async fn kill_orphans(setup: &mut RunSetup, tree: ProcessTree) {
     let mut executor = Executor::new(tree, setup.watchdog.pid);
     let kill_all = async {
         while !executor.tree.is_empty() {
@@ -246,7 +288,6 @@ async fn abort_start(mut setup: RunSetup, tree: ProcessTree) -> CliError {
         executor.perform(Action::WarnOfDaemons);
     };
     setup.children.reap_during(kill_all).await;
-    CliError::node("the watchdog process was killed; the command was stopped or did not start")
 }
 
 /// Reports the loss of the lock if the watchdog stopped the command before this process detected

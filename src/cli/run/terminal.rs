@@ -1,12 +1,24 @@
-//! The controlling terminal, and job control for a command in a separate process group.
+//! The controlling terminal, and the process group in which the command runs.
+//!
+//! Only the foreground process group may use a terminal, and a shell suspends and resumes whole
+//! groups. The command therefore stays in the group of `oarlock run`, as under `flock`, so that the
+//! kernel and the shell do the job control.
+//!
+//! That group also contains other programs, so it can never be signalled as a whole. Where the
+//! command's descendants cannot all be found one by one, the command needs a separate group, and
+//! [`JobControl`] connects that group to the shell's job.
 
 use std::fs::File;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use nix::sys::signal::{SIGTTOU, SigSet};
+use nix::unistd::{self, getpgid, getpgrp};
+use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 /// Time allowed for another process to perform a few system calls.
@@ -14,6 +26,69 @@ pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(200);
 /// The signals by which a terminal suspends a process: Ctrl-Z, and a read or write from the
 /// background.
 pub(super) const SUSPENDING_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
+
+/// The process group in which the command starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Placement {
+    /// The group of `oarlock run`.
+    Shared,
+    /// The watchdog's group, which gets the terminal before the command starts.
+    Foreground,
+    /// The watchdog's group, which gets a terminal only when the command tries to use it.
+    Background,
+}
+
+impl Placement {
+    pub(super) fn choose(has_terminal: bool, can_find_descendants: bool) -> Self {
+        if has_terminal && can_find_descendants {
+            return Self::Shared;
+        }
+
+        // A separate group must not take the terminal from a pager at the end of the pipeline, or
+        // from a script that has started `oarlock run` with `&`, and thus without its input.
+        let output_type = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+        let is_piped = matches!(output_type, Ok(FileType::Fifo | FileType::Socket));
+        if has_terminal && io::stdin().is_terminal() && !is_piped {
+            return Self::Foreground;
+        }
+        Self::Background
+    }
+}
+
+/// The process group of a command that has started.
+#[derive(Clone, Copy)]
+pub(super) enum CommandGroup {
+    /// A group with only the command's processes and the watchdog.
+    Separate(Pid),
+    /// The group of `oarlock run` and its caller. Its id is 0 if it is outside this container.
+    Shared(i32),
+}
+
+impl CommandGroup {
+    /// A shared group is that of the calling process.
+    pub(super) fn of(placement: Placement, leader: Pid) -> Self {
+        if placement == Placement::Shared {
+            Self::Shared(getpgrp().as_raw())
+        } else {
+            Self::Separate(leader)
+        }
+    }
+
+    pub(super) fn id(self) -> i32 {
+        match self {
+            Self::Separate(group) => group.as_raw_pid(),
+            Self::Shared(group) => group,
+        }
+    }
+
+    /// Returns the job control that a separate group needs on a terminal. `supervisor` is the process
+    /// id of `oarlock run`. A job whose group is outside this container cannot be controlled.
+    pub(super) fn job_control(self, supervisor: Pid) -> Option<JobControl> {
+        let Self::Separate(command_group) = self else { return None };
+        let job_group = Pid::from_raw(process_group(supervisor)?)?;
+        Some(JobControl { terminal: Terminal::open()?, job_group, command_group })
+    }
+}
 
 /// The controlling terminal of this process. Only its foreground process group can read from it and
 /// receives its signals.
@@ -55,13 +130,6 @@ pub(super) struct JobControl {
 }
 
 impl JobControl {
-    /// Returns `None` without a terminal, or if the job's group is outside this container.
-    /// `supervisor` is the process id of `oarlock run`.
-    pub(super) fn new(supervisor: Pid, command_group: Pid) -> Option<Self> {
-        let job_group = Pid::from_raw(process_group(supervisor)?)?;
-        Some(Self { terminal: Terminal::open()?, job_group, command_group })
-    }
-
     pub(super) fn command_has_terminal(&self) -> bool {
         self.terminal.is_foreground(self.command_group)
     }
@@ -99,6 +167,6 @@ impl JobControl {
 /// Returns `None` if the process does not exist.
 pub(super) fn process_group(pid: Pid) -> Option<i32> {
     // The function of rustix cannot return 0.
-    let group = nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid.as_raw_pid())));
-    group.ok().map(nix::unistd::Pid::as_raw)
+    let group = getpgid(Some(unistd::Pid::from_raw(pid.as_raw_pid())));
+    group.ok().map(unistd::Pid::as_raw)
 }

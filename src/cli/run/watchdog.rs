@@ -5,55 +5,67 @@
 //! `oarlock run` exits or fails to extend the deadline in time. On Linux, it adopts orphans so that
 //! none escapes.
 //!
-//! The watchdog leads the command's process group, so it also receives the signals that the
-//! terminal sends to that group, and reports them.
+//! If the command has a separate process group, the watchdog is in it, and reports the signals that
+//! the terminal sends to it. If the command shares the group of `oarlock run`, the watchdog leaves
+//! that group, so that neither Ctrl-Z nor `kill -9 %1` reaches it.
 
 use std::io;
 
 use oarlock_client::since_boot;
 use oarlock_platform::platform;
-use rustix::process::{Signal, getpid, getppid};
+use rustix::process::{Signal, getpid, getppid, setpgid, setsid};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::CliError;
 use crate::cli::run::children::Children;
 use crate::cli::run::executor::Executor;
 use crate::cli::run::ipc::{IpcChannel, Start, WatchdogReport, connect_to_supervisor};
 use crate::cli::run::process_tree::{ProcessTree, WATCHDOG_NAME};
 use crate::cli::run::program;
 use crate::cli::run::state_machine::{Event, RunState};
-use crate::cli::run::terminal::{JobControl, SUSPENDING_SIGNALS};
-use crate::cli::signals::Signals;
+use crate::cli::run::terminal::{CommandGroup, JobControl, Placement, SUSPENDING_SIGNALS};
+use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
 /// The highest number of a standard signal.
 const SIGNAL_MAX: i32 = 31;
-/// The signals of a hang-up, of Ctrl-C, Ctrl-\ and Ctrl-Z, and of a read or write from the background.
-const TERMINAL_SIGNALS: [Signal; 6] =
-    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// The watchdog while the command runs.
 struct Watchdog {
     /// The channel to `oarlock run`.
     supervisor: IpcChannel,
     children: Children,
-    terminal_signals: Signals,
+    group_signals: Signals,
     job_control: Option<JobControl>,
     executor: Executor,
 }
 
 /// The entry point of the watchdog process.
-pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
+pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
+    let mut group_signals =
+        Signals::register(&[TERMINATION_SIGNALS.as_slice(), &SUSPENDING_SIGNALS].concat());
     survive_signals();
     platform().adopt_orphans();
     platform().set_process_name(WATCHDOG_NAME);
-    let terminal_signals = Signals::register(&TERMINAL_SIGNALS);
-    let children = Children::new().map_err(|error| startup_error(&error))?;
-    let (mut supervisor, stdin) = connect_to_supervisor().map_err(|error| startup_error(&error))?;
+    let children = Children::new()?;
+    let (mut supervisor, stdin) = connect_to_supervisor()?;
 
     // `oarlock run` closes the channel if it does not get its locks.
     let Some(start) = supervisor.next::<Start>().await else { return Ok(()) };
+    let is_shared = start.placement == Placement::Shared;
+    // The command would miss a signal that its group has already received.
+    while let Some(signal) = group_signals.pending().await {
+        if is_shared && matches!(signal, Signal::INT | Signal::QUIT | Signal::TERM) {
+            return Ok(());
+        }
+    }
 
-    let job_control = getppid().and_then(|parent| JobControl::new(parent, getpid()));
+    let group = CommandGroup::of(start.placement, getpid());
+    let job_control = getppid().and_then(|parent| group.job_control(parent));
+    if start.placement == Placement::Foreground
+        && let Some(job_control) = &job_control
+    {
+        job_control.lend_terminal();
+    }
+
     let command_pid = match program::spawn(&start.command, &start.variables, stdin) {
         Ok(pid) => pid,
         Err(error) => {
@@ -61,10 +73,15 @@ pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
             return Ok(());
         }
     };
+    // The watchdog leaves the session too. As a parent in another group of the same session, it would
+    // make the kernel honour Ctrl-Z even where no shell can resume the job, as under `ssh -t`.
+    if is_shared && setsid().is_err() {
+        setpgid(None, None)?;
+    }
     supervisor.send(&WatchdogReport::Started(command_pid.as_raw_pid())).await;
 
-    let executor = Executor::new(ProcessTree::below(getpid(), getpid()), command_pid);
-    let watchdog = Watchdog { supervisor, children, terminal_signals, job_control, executor };
+    let executor = Executor::new(ProcessTree::below(getpid(), group), command_pid);
+    let watchdog = Watchdog { supervisor, children, group_signals, job_control, executor };
     watchdog.watch(start.state).await;
     Ok(())
 }
@@ -81,8 +98,8 @@ impl Watchdog {
                     has_supervisor = event.is_some();
                     event.unwrap_or(Event::SupervisorDied)
                 }
-                signal = self.terminal_signals.next() => {
-                    self.on_terminal_signal(signal).await;
+                signal = self.group_signals.next() => {
+                    self.on_group_signal(signal).await;
                     continue;
                 }
                 event = self.executor.next_event(&mut self.children, state.wake_at()) => event,
@@ -103,21 +120,18 @@ impl Watchdog {
 
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
-    async fn on_terminal_signal(&mut self, signal: Signal) {
+    async fn on_group_signal(&mut self, signal: Signal) {
         let Some(job_control) = &self.job_control else { return };
         if SUSPENDING_SIGNALS.contains(&signal) {
             job_control.suspend_job(signal);
             self.supervisor.send(&WatchdogReport::Suspended).await;
-        } else if signal == Signal::HUP || job_control.command_has_terminal() {
+        } else if signal == Signal::HUP
+            || (signal != Signal::TERM && job_control.command_has_terminal())
+        {
             // The keyboard signals only the foreground group.
             self.supervisor.send(&WatchdogReport::Signalled(signal.as_raw())).await;
         }
     }
-}
-
-/// The likely cause is a user who has started this hidden command by hand, without a socket.
-fn startup_error(error: &io::Error) -> CliError {
-    CliError::usage(format!("this command is internal to `oarlock run`: {error}"))
 }
 
 /// Installs no-op handlers, so that signals sent to the process group affect only the command.

@@ -87,7 +87,10 @@ pub(crate) fn children(process: u32) -> String {
 
 /// Returns the process id of the wrapper's watchdog.
 pub(crate) fn watchdog_of(wrapper: &Child) -> u32 {
-    children(wrapper.id()).parse().expect("the wrapper has one child")
+    let all = platform().processes();
+    let mut children = all.iter().filter(|child| child.parent == wrapper.id().cast_signed());
+    let watchdog = children.find(|child| child.name == "run-guard");
+    watchdog.expect("the wrapper has a watchdog").id().cast_unsigned()
 }
 
 /// Returns a script that ignores termination signals and starts a child that does the same. They

@@ -90,6 +90,10 @@ pub(crate) const SHELLS: Prerequisite = Prerequisite {
 pub(crate) const TMUX: Prerequisite = Prerequisite { name: "tmux", probe: &["tmux", "-V"] };
 pub(crate) const SYSTEMD: Prerequisite =
     Prerequisite { name: "systemd-analyze", probe: &["systemd-analyze", "--version"] };
+pub(crate) const TERMINAL_PROGRAMS: Prerequisite = Prerequisite {
+    name: "less, vim and top",
+    probe: &["sh", "-c", "command -v less && command -v vim && command -v top"],
+};
 pub(crate) const TERRAFORM: Prerequisite =
     Prerequisite { name: "terraform", probe: &["terraform", "version"] };
 pub(crate) const TIME_NAMESPACES: Prerequisite = Prerequisite {
