@@ -20,16 +20,12 @@ use rustix::process::{
     test_kill_process_group, waitid,
 };
 
-use crate::cli::run::terminal::CommandGroup;
+use crate::cli::run::terminal::{CommandGroup, SIGNAL_FORWARDER};
 
 /// The process name of the watchdog. It differs from the binary's name, so that the watchdog
 /// survives `killall -9 oarlock` and `pkill -9 -f 'oarlock run'`, and can terminate the command.
 pub(super) const WATCHDOG_NAME: &str = "run-guard";
 pub(super) const WITNESS_NAME: &str = "run-witness";
-/// A program that leads its own process group and forwards signals to it. Only the leader is
-/// signalled, because Terraform and others treat a second signal as a request to exit without
-/// saving their state.
-const SIGNAL_FORWARDER: &str = "timeout";
 /// Maximum number of scans for processes that were forked while others were being stopped. Only a
 /// command that forks endlessly needs more, and the next call finds the remainder.
 const ROUNDS_MAX: usize = 50;

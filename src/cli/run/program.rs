@@ -4,8 +4,9 @@
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::{env, io};
 
 use rustix::fs::{Access, access};
@@ -13,6 +14,8 @@ use rustix::io::Errno;
 use rustix::process::Pid;
 
 use crate::cli::CliError;
+use crate::cli::run::ipc::Start;
+use crate::cli::run::terminal::Placement;
 use crate::cli::run::{NOT_EXECUTABLE, NOT_FOUND};
 
 /// The search path if `PATH` is unset.
@@ -41,25 +44,25 @@ pub(super) fn check(command: &[OsString]) -> Result<(), CliError> {
     Err(CliError::exit(exit_code, format!("{}: {reason}", name.display())))
 }
 
-/// Spawns the command in the process group of the calling process.
+/// Spawns the command.
 #[expect(clippy::needless_pass_by_value, reason = "only the command may keep its stdin open")]
-pub(super) fn spawn(
-    command: &[OsString],
-    variables: &[(OsString, OsString)],
-    stdin: OwnedFd,
-) -> Result<Pid, CliError> {
-    let Some((program, arguments)) = command.split_first() else {
+pub(super) fn spawn(start: &Start, stdin: OwnedFd) -> Result<Pid, CliError> {
+    let Some((program, arguments)) = start.command.split_first() else {
         return Err(CliError::usage("no command"));
     };
+    let spawn = |command: &mut Command| {
+        if start.placement == Placement::Leader {
+            command.process_group(0);
+        }
+        command.args(arguments).envs(start.variables.clone()).stdin(stdin.try_clone()?).spawn()
+    };
 
-    let mut result = spawn_with(Command::new(program), arguments, variables, &stdin);
+    let mut result = spawn(&mut Command::new(program));
     if let Err(error) = &result
         && error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error())
     {
         // A script without a `#!` line. Shells run such a file as a shell script.
-        let mut shell = Command::new("/bin/sh");
-        shell.arg(program);
-        result = spawn_with(shell, arguments, variables, &stdin);
+        result = spawn(Command::new("/bin/sh").arg(program));
     }
 
     match result {
@@ -71,16 +74,6 @@ pub(super) fn spawn(
             Err(CliError::exit(exit_code, format!("{}: {error}", program.display())))
         }
     }
-}
-
-fn spawn_with(
-    mut command: Command,
-    arguments: &[OsString],
-    variables: &[(OsString, OsString)],
-    stdin: &OwnedFd,
-) -> io::Result<Child> {
-    command.args(arguments).envs(variables.iter().map(|(name, value)| (name, value)));
-    command.stdin(stdin.try_clone()?).spawn()
 }
 
 /// Resolves a program name like a shell: as a path if it contains a slash, and otherwise in each

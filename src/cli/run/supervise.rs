@@ -72,12 +72,15 @@ impl<'a> Supervisor<'a> {
         setup.watchdog.send(&Start { command, variables, placement, state }).await;
 
         let report = setup.watchdog.next().await;
-        let group = CommandGroup::of(placement, setup.watchdog.pid);
+        let command_pid = match report {
+            Some(WatchdogReport::Started(pid)) => Pid::from_raw(pid),
+            Some(_) | None => None,
+        };
+        let watchdog = setup.watchdog.pid;
+        let group = CommandGroup::of(placement, watchdog, command_pid.unwrap_or(watchdog));
         let job_control = group.job_control(getpid());
         let tree = ProcessTree::below(getpid(), group).excluding(&setup.earlier_processes);
-        if let Some(WatchdogReport::Started(pid)) = report
-            && let Some(command_pid) = Pid::from_raw(pid)
-        {
+        if let Some(command_pid) = command_pid {
             let executor = Executor::new(tree, command_pid);
             return Ok(Self {
                 args,

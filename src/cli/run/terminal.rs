@@ -10,10 +10,11 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::{SIGTTOU, SigSet};
-use nix::unistd::{self, getpgid, getpgrp};
+use nix::unistd::{self, getpgid, getpgrp, getpid};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -23,6 +24,10 @@ use tokio::time::sleep;
 
 /// Time allowed for another process to perform a few system calls.
 pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(200);
+/// A program that leads its own process group and forwards signals to it. Only the leader is
+/// signalled, because Terraform and others treat a second signal as a request to exit without
+/// saving their state.
+pub(super) const SIGNAL_FORWARDER: &str = "timeout";
 /// The signals by which a terminal suspends a process: Ctrl-Z, and a read or write from the
 /// background.
 pub(super) const SUSPENDING_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
@@ -36,22 +41,30 @@ pub(super) enum Placement {
     Foreground,
     /// The watchdog's group, which gets a terminal only when the command tries to use it.
     Background,
+    /// A group that the command leads and the watchdog joins. It gets the terminal at once.
+    Leader,
 }
 
 impl Placement {
-    pub(super) fn choose(has_terminal: bool, can_find_descendants: bool) -> Self {
-        if has_terminal && can_find_descendants {
-            return Self::Shared;
-        }
-
+    pub(super) fn choose(program: &Path, has_terminal: bool, can_find_descendants: bool) -> Self {
         // A separate group must not take the terminal from a pager at the end of the pipeline, or
         // from a script that has started `oarlock run` with `&`, and thus without its input.
         let output_type = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let is_piped = matches!(output_type, Ok(FileType::Fifo | FileType::Socket));
-        if has_terminal && io::stdin().is_terminal() && !is_piped {
-            return Self::Foreground;
+        let may_take_terminal = has_terminal && io::stdin().is_terminal() && !is_piped;
+
+        // `timeout` makes itself a group leader. It keeps the terminal only as the first process of
+        // a shell's job, and `oarlock run` has taken that place.
+        let leaves_group = program.ends_with(SIGNAL_FORWARDER);
+        if may_take_terminal && leaves_group && getpgrp() == getpid() {
+            Self::Leader
+        } else if has_terminal && can_find_descendants {
+            Self::Shared
+        } else if may_take_terminal && !leaves_group {
+            Self::Foreground
+        } else {
+            Self::Background
         }
-        Self::Background
     }
 }
 
@@ -66,11 +79,11 @@ pub(super) enum CommandGroup {
 
 impl CommandGroup {
     /// A shared group is that of the calling process.
-    pub(super) fn of(placement: Placement, leader: Pid) -> Self {
-        if placement == Placement::Shared {
-            Self::Shared(getpgrp().as_raw())
-        } else {
-            Self::Separate(leader)
+    pub(super) fn of(placement: Placement, watchdog: Pid, command: Pid) -> Self {
+        match placement {
+            Placement::Shared => Self::Shared(getpgrp().as_raw()),
+            Placement::Foreground | Placement::Background => Self::Separate(watchdog),
+            Placement::Leader => Self::Separate(command),
         }
     }
 

@@ -13,7 +13,7 @@ use std::io;
 
 use oarlock_client::since_boot;
 use oarlock_platform::platform;
-use rustix::process::{Signal, getpid, getppid, setpgid, setsid};
+use rustix::process::{Signal, getpid, getppid, kill_process_group, setpgid, setsid};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::run::children::Children;
@@ -58,25 +58,35 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
         }
     }
 
-    let group = CommandGroup::of(start.placement, getpid());
-    let job_control = getppid().and_then(|parent| group.job_control(parent));
+    let job_control_of = |group: CommandGroup| group.job_control(getppid()?);
     if start.placement == Placement::Foreground
-        && let Some(job_control) = &job_control
+        && let Some(job_control) = job_control_of(CommandGroup::Separate(getpid()))
     {
         job_control.lend_terminal();
     }
 
-    let command_pid = match program::spawn(&start.command, &start.variables, stdin) {
+    let command_pid = match program::spawn(&start, stdin) {
         Ok(pid) => pid,
         Err(error) => {
             supervisor.send(&WatchdogReport::NotStarted(error.exit_code, error.message)).await;
             return Ok(());
         }
     };
+
+    let group = CommandGroup::of(start.placement, getpid(), command_pid);
+    let job_control = job_control_of(group);
     // The watchdog leaves the session too. As a parent in another group of the same session, it would
     // make the kernel honour Ctrl-Z even where no shell can resume the job, as under `ssh -t`.
     if is_shared && setsid().is_err() {
         setpgid(None, None)?;
+    }
+    if start.placement == Placement::Leader
+        && let Some(job_control) = &job_control
+    {
+        // This fails only if the command has already left its group.
+        let _ = setpgid(None, Some(command_pid));
+        job_control.lend_terminal();
+        let _ = kill_process_group(command_pid, Signal::CONT);
     }
     supervisor.send(&WatchdogReport::Started(command_pid.as_raw_pid())).await;
 

@@ -102,7 +102,8 @@ impl Drop for Terminal {
 /// Keys to press, each with the text that must appear before the next ones.
 type Dialogue<'a> = &'a [(&'a str, &'a str)];
 
-/// Holds the same dialogue with `$L` as `flock` and as each of `wrappers`. `$M` takes a second lock.
+/// Holds the same dialogue with `$L` as `flock`, to which a lock name is appended, and as each of
+/// `wrappers`. `$M` takes a second lock.
 /// Compares the exit codes in the prompts, the job states, and the lines that contain `got`.
 fn compare_with(flock: &str, wrappers: &[&str], name: &str, dialogue: Dialogue<'_>) {
     let cluster = Cluster::shared();
@@ -126,7 +127,7 @@ fn compare_with(flock: &str, wrappers: &[&str], name: &str, dialogue: Dialogue<'
         words.map(str::to_owned).collect::<Vec<_>>()
     };
 
-    let expected = converse(&format!("{flock} outer"), &format!("{flock} inner"));
+    let expected = converse(&format!("{flock}outer"), &format!("{flock}inner"));
     for (index, wrapper) in wrappers.iter().enumerate() {
         let lock = format!("terminal/{name}-{index}");
         let shown =
@@ -137,7 +138,7 @@ fn compare_with(flock: &str, wrappers: &[&str], name: &str, dialogue: Dialogue<'
 }
 
 fn compare_with_flock(name: &str, dialogue: Dialogue<'_>) {
-    compare_with("flock", &WRAPPERS, name, dialogue);
+    compare_with("flock ", &WRAPPERS, name, dialogue);
 }
 
 fn result_of(cluster: &Cluster, lock: &str) -> String {
@@ -183,7 +184,7 @@ fn ctrl_c_works_as_under_flock() {
 fn handled_ctrl_c_works_as_under_flock() {
     // Without `--no-fork`, Ctrl-C kills `flock` itself, and the command continues without its job.
     compare_with(
-        "flock --no-fork",
+        "flock --no-fork ",
         &WRAPPERS,
         "handled",
         &[
@@ -256,7 +257,7 @@ fn full_screen_programs_work_as_under_flock() {
     // A separate process group cannot share the terminal with the pager.
     if !is_fallback() {
         compare_with(
-            "flock",
+            "flock ",
             &WRAPPERS[..1],
             "pager",
             &[
@@ -394,6 +395,27 @@ fn stopped_command_leaves_other_processes_of_job_alone() {
         terminal.expect("<0> ");
         assert_eq!(result_of(&cluster, &format!("terminal/alone-{index}")), "stopped");
     }
+}
+
+#[test]
+fn timeout_as_command_works_as_at_prompt() {
+    // Under `flock`, `timeout` loses the terminal. `env` stands for no wrapper at all.
+    compare_with(
+        "env LOCK=",
+        &WRAPPERS,
+        "timeout",
+        &[
+            (
+                "$L timeout 600 sh -c 'echo ask$?; until [ -e a ]; do sleep 0.05; done; read a; exit 3'\n",
+                "ask0",
+            ),
+            ("\x1a", "<148> "),
+            ("touch a; fg\none\n", "<3> "),
+            ("$L timeout 600 sh -c 'echo ask$?; exec sleep 120'\n", "ask0"),
+            ("\x03", "<130> "),
+            ("$L timeout 0.1 sleep 120\n", "<124> "),
+        ],
+    );
 }
 
 #[test]
