@@ -45,6 +45,8 @@ mod freeze;
 mod give_way;
 mod ipc;
 mod level_7;
+#[cfg(test)]
+mod model_tests;
 mod probe_server;
 mod process_tree;
 mod program;

@@ -1,0 +1,556 @@
+//! Drives the state machine through seeded orders of events, against a model of the processes, the
+//! lock, and the two message queues between `oarlock run` and its watchdog.
+//!
+//! The checks use only what happens in the model, and never the state machine's own fields. The
+//! model assumes that one of the two processes is able to act, and that signals can be delivered.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use oarlock_client::wire::WorkResult;
+use oarlock_prove::random::Rng;
+use rustix::process::Signal;
+
+use crate::cli::run::failure::Failure;
+use crate::cli::run::finish::status_of;
+use crate::cli::run::state_machine::{Action, CommandExit, Deadlines, Event, Route, RunState};
+use crate::cli::run::{LOST, TOO_LONG};
+
+const SEEDS: u64 = 20_000;
+/// All times of the model are in ticks of this length.
+const TICK: Duration = Duration::from_millis(500);
+const TTL: u32 = 18;
+const STOP_BEFORE: u32 = 6;
+const KILL_BEFORE: u32 = 1;
+/// Faults occur, and a command without `--at-most` exits, before this time.
+const QUIET_AT: u32 = 40;
+/// The longest wait for leftover processes.
+const LEFTOVER_TIMEOUT: u32 = 60;
+
+const HUP: i32 = Signal::HUP.as_raw();
+const INT: i32 = Signal::INT.as_raw();
+const KILL: i32 = Signal::KILL.as_raw();
+const SEGV: i32 = Signal::SEGV.as_raw();
+const TERM: i32 = Signal::TERM.as_raw();
+const USR1: i32 = Signal::USR1.as_raw();
+
+#[test]
+fn seeded_orders_of_events_keep_all_rules() {
+    let mut endings = std::collections::BTreeSet::new();
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        if let Err(violation) = world.run() {
+            panic!("seed {seed}: {violation}\n{}", world.log.join("\n"));
+        }
+        endings.extend(world.ending);
+    }
+
+    // A model that no longer reaches these endings would pass without checking them.
+    let expected = ["0 success", "0 stopped", "1 failed", "1 stopped", "79 stopped", "124 stopped"];
+    for ending in expected.into_iter().chain(["130 stopped", "139 stopped", "143 stopped"]) {
+        assert!(endings.contains(ending), "no run has ended with {ending}: {endings:?}");
+    }
+}
+
+/// What a process does when it gets a signal.
+#[derive(Debug, Clone, Copy)]
+enum Reaction {
+    Die,
+    Continue,
+    /// Exits with this code after this many ticks.
+    Exit(i32, u32),
+}
+
+#[derive(Debug)]
+struct Process {
+    is_in_command_group: bool,
+    on_interrupt: Reaction,
+    on_termination: Reaction,
+    /// The time and the raw status of its coming exit.
+    plan: Option<(u32, i32)>,
+    status: Option<i32>,
+    received: Vec<i32>,
+    /// It has received the latest signal to the tree.
+    is_signalled: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Running,
+    Suspended,
+    Dead,
+}
+
+/// Something that has happened from outside.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fact {
+    Key,
+    Cancellation,
+    Waiter,
+    /// The lock was lost, or its renewal was overdue.
+    Loss,
+    TimeLimit,
+    WatchdogDeath,
+}
+
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
+struct World {
+    rng: Rng,
+    now: u32,
+    log: Vec<String>,
+    /// Each fact, and whether the command was still running then.
+    facts: Vec<(Fact, bool)>,
+    /// The signals that users have sent.
+    sent: Vec<i32>,
+    ending: Option<String>,
+
+    /// The command and its descendants. The command is the first.
+    processes: Vec<Process>,
+    /// The state machine has signalled a live process to terminate, or has killed one.
+    has_cut_off: bool,
+    /// A waiter or `--at-most` came before the state machine had signalled the tree.
+    may_get_first_sigterm: bool,
+    /// The events `Exited` and `TreeEmpty` that have been delivered.
+    observed: Vec<Event>,
+
+    at_most: Option<u32>,
+    /// The local deadline of the lease, or `None` with `--on-lost warn`.
+    deadline: Option<u32>,
+    /// The latest deadline that has reached the state machine.
+    reported_deadline: u32,
+    can_renew: bool,
+    is_revoked: bool,
+
+    supervisor: Health,
+    supervisor_state: RunState,
+    /// The signals and changes of the lock that `oarlock run` has not handled yet.
+    inbox: VecDeque<Event>,
+    has_taken_over: bool,
+    /// `None` after its death.
+    watchdog_state: Option<RunState>,
+    watchdog_died_at: Option<u32>,
+    to_watchdog: VecDeque<Event>,
+    to_supervisor: VecDeque<RunState>,
+}
+
+fn deadlines(deadline: u32) -> Deadlines {
+    Deadlines { stop_at: TICK * (deadline - STOP_BEFORE), kill_at: TICK * (deadline - KILL_BEFORE) }
+}
+
+fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[usize::try_from(rng.below(choices.len() as u64)).expect("an index fits")]
+}
+
+fn ensure(condition: bool, violation: &str) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(violation.to_owned()) }
+}
+
+impl Process {
+    fn random(rng: &mut Rng, is_in_command_group: bool, plan: Option<(u32, i32)>) -> Self {
+        use Reaction::{Continue, Die, Exit};
+        let reactions =
+            [Die, Die, Continue, Continue, Exit(0, 0), Exit(0, 4), Exit(1, 0), Exit(1, 9)];
+        Self {
+            is_in_command_group,
+            on_interrupt: pick(rng, &reactions),
+            on_termination: pick(rng, &reactions),
+            plan,
+            status: None,
+            received: Vec::new(),
+            is_signalled: false,
+        }
+    }
+
+    fn receive(&mut self, signal: i32, now: u32) {
+        if self.status.is_some() {
+            return;
+        }
+        self.received.push(signal);
+        let reaction = match signal {
+            USR1 => Reaction::Continue,
+            KILL => Reaction::Die,
+            INT => self.on_interrupt,
+            _ => self.on_termination,
+        };
+        match reaction {
+            Reaction::Die => self.status = Some(signal),
+            Reaction::Continue => {}
+            Reaction::Exit(code, delay) => {
+                if self.plan.is_none_or(|(time, _)| time > now + delay) {
+                    self.plan = Some((now + delay, code << 8));
+                }
+            }
+        }
+    }
+}
+
+/// The environment.
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let at_most = pick(&mut rng, &[None, None, Some(5), Some(25)]);
+        let deadline = pick(&mut rng, &[Some(TTL), Some(TTL), Some(TTL), None]);
+
+        let exit = (pick(&mut rng, &[1, 4, 12, 24, 39]), pick(&mut rng, &[0, 0, 0, 1 << 8, SEGV]));
+        let is_endless = at_most.is_some() && rng.below(2) == 0;
+        let mut processes = vec![Process::random(&mut rng, true, (!is_endless).then_some(exit))];
+        for _ in 0..rng.below(3) {
+            let is_in_command_group = rng.below(2) == 0;
+            let plan = pick(&mut rng, &[None, None, Some((15, 0))]);
+            processes.push(Process::random(&mut rng, is_in_command_group, plan));
+        }
+
+        let too_long_at = at_most.map(|ticks| TICK * ticks);
+        let state = RunState::new(TICK * STOP_BEFORE, deadline.map(deadlines), too_long_at);
+        Self {
+            log: vec![format!("at most {at_most:?}, deadline {deadline:?}, {processes:?}")],
+            rng,
+            now: 0,
+            facts: Vec::new(),
+            sent: Vec::new(),
+            ending: None,
+            processes,
+            has_cut_off: false,
+            may_get_first_sigterm: false,
+            observed: Vec::new(),
+            at_most,
+            deadline,
+            reported_deadline: TTL,
+            can_renew: true,
+            is_revoked: false,
+            supervisor: Health::Running,
+            supervisor_state: state,
+            inbox: VecDeque::new(),
+            has_taken_over: false,
+            watchdog_state: Some(state),
+            watchdog_died_at: None,
+            to_watchdog: VecDeque::new(),
+            to_supervisor: VecDeque::new(),
+        }
+    }
+
+    fn run(&mut self) -> Result<(), String> {
+        let fault_odds = pick(&mut self.rng, &[8, 30, 100]);
+        while self.now < QUIET_AT + TTL + LEFTOVER_TIMEOUT {
+            // Within a tick, the steps and the faults occur in any order.
+            for _ in 0..self.rng.below(5) {
+                if self.now < QUIET_AT && self.rng.below(fault_odds) == 0 {
+                    self.inject_fault();
+                }
+                match self.rng.below(3) {
+                    0 => self.exit_processes(),
+                    1 => _ = self.step_watchdog(),
+                    _ => _ = self.step_supervisor(),
+                }
+            }
+            // A process that is able to act does so before time passes.
+            self.exit_processes();
+            let mut steps = 0;
+            while self.step_watchdog() | self.step_supervisor() {
+                steps += 1;
+                ensure(steps < 100, "the run is in a busy loop")?;
+            }
+
+            if let Some(exit) = self.supervisor_state.exit() {
+                return self.check_release(exit);
+            }
+            let is_watchdog_done = self.watchdog_state.is_some_and(|state| state.exit().is_some());
+            if self.supervisor == Health::Dead && is_watchdog_done {
+                let may_continue = self.deadline.is_none() || self.may_leave_processes();
+                return ensure(may_continue || !self.is_working(), "work has lost its watchdog");
+            }
+            self.advance_time(is_watchdog_done)?;
+        }
+        Err("the run does not end".to_owned())
+    }
+
+    fn advance_time(&mut self, is_watchdog_done: bool) -> Result<(), String> {
+        self.now += 1;
+        if self.now == QUIET_AT && self.supervisor == Health::Suspended {
+            self.supervisor = Health::Running;
+        }
+        if self.at_most == Some(self.now) {
+            self.record(Fact::TimeLimit);
+        }
+        if self.at_most.is_some_and(|at_most| self.now > at_most + STOP_BEFORE) {
+            ensure(self.processes[0].status.is_some(), "the command outlives --at-most")?;
+        }
+
+        if self.watchdog_died_at.is_some_and(|died_at| self.now > died_at + STOP_BEFORE) {
+            ensure(self.processes[0].status.is_some(), "the command outlives its watchdog")?;
+        }
+
+        let Some(deadline) = self.deadline else { return Ok(()) };
+        if self.now >= deadline && !(is_watchdog_done && self.may_leave_processes()) {
+            ensure(!self.is_working(), "work outlives the local deadline")?;
+        }
+        if self.now + STOP_BEFORE >= self.reported_deadline {
+            self.record(Fact::Loss);
+        }
+
+        // A renewal can also succeed after the command has got SIGTERM.
+        let is_due = self.now + TTL - 6 >= deadline && self.now < deadline;
+        if is_due && self.can_renew && !self.is_revoked && self.supervisor == Health::Running {
+            self.deadline = Some(self.now + TTL);
+            self.inbox.push_back(Event::Renewed(deadlines(self.now + TTL)));
+        }
+        Ok(())
+    }
+
+    fn inject_fault(&mut self) {
+        let fault = self.rng.below(14);
+        self.log.push(format!("{}: fault {fault}", self.now));
+        let route = pick(&mut self.rng, &[Route::Direct, Route::Group]);
+        let can_fail = self.watchdog_state.is_some() && self.supervisor != Health::Dead;
+        match fault {
+            0..=2 => self.send_signal(Fact::Key, INT, Route::Terminal),
+            3 => self.send_signal(Fact::Cancellation, INT, route),
+            4 => self.send_signal(Fact::Cancellation, TERM, route),
+            5 if !self.sent.contains(&HUP) => self.send_signal(Fact::Cancellation, HUP, route),
+            6 => self.deliver(USR1, route),
+            7 => {
+                self.record(Fact::Waiter);
+                self.inbox.push_back(Event::GiveWay);
+            }
+            8 => self.can_renew = !self.can_renew,
+            9 if let Some(deadline) = self.deadline => {
+                self.record(Fact::Loss);
+                self.is_revoked = true;
+                self.inbox.push_back(Event::Lost(deadlines(deadline).kill_at));
+            }
+            10 | 11 if can_fail => {
+                self.supervisor = pick(&mut self.rng, &[Health::Suspended, Health::Running]);
+            }
+            12 if can_fail => {
+                self.supervisor = Health::Dead;
+                self.to_watchdog.push_back(Event::SupervisorDied);
+            }
+            13 if can_fail && self.supervisor == Health::Running => {
+                self.record(Fact::WatchdogDeath);
+                self.watchdog_state = None;
+                self.watchdog_died_at = Some(self.now);
+            }
+            _ => {}
+        }
+    }
+
+    fn send_signal(&mut self, fact: Fact, signal: i32, route: Route) {
+        self.record(fact);
+        self.deliver(signal, route);
+    }
+
+    /// Sends a signal to `oarlock run`, or to its whole process group. SIGHUP is a closed terminal.
+    fn deliver(&mut self, signal: i32, route: Route) {
+        self.sent.push(signal);
+        if signal == HUP {
+            // Both the shell and the kernel signal the job.
+            self.inbox.extend([Event::HangUp(route); 2]);
+        } else {
+            self.inbox.push_back(Event::Signal(signal, route));
+        }
+        for process in &mut self.processes {
+            if route != Route::Direct && process.is_in_command_group {
+                process.receive(signal, self.now);
+            }
+        }
+    }
+
+    fn exit_processes(&mut self) {
+        for process in &mut self.processes {
+            if let Some((time, status)) = process.plan
+                && time <= self.now
+            {
+                process.status.get_or_insert(status);
+            }
+        }
+    }
+
+    fn record(&mut self, fact: Fact) {
+        if matches!(fact, Fact::Waiter | Fact::TimeLimit) && !self.processes[0].is_signalled {
+            self.may_get_first_sigterm = true;
+        }
+        self.facts.push((fact, self.processes[0].status.is_none()));
+    }
+}
+
+/// The loops of the watchdog and of `oarlock run`. Each step returns false if nothing was to be done.
+impl World {
+    fn step_watchdog(&mut self) -> bool {
+        let Some(mut state) = self.watchdog_state.filter(|state| state.exit().is_none()) else {
+            return false;
+        };
+        let Some(event) = self.to_watchdog.pop_front().or_else(|| self.process_event(&state))
+        else {
+            return false;
+        };
+        self.apply(&mut state, event);
+        self.watchdog_state = Some(state);
+        self.to_supervisor.push_back(state);
+        true
+    }
+
+    fn step_supervisor(&mut self) -> bool {
+        if self.supervisor != Health::Running || self.supervisor_state.exit().is_some() {
+            return false;
+        }
+
+        let state = self.supervisor_state;
+        let is_signal = |event: &Event| matches!(event, Event::Signal(..) | Event::HangUp(_));
+        if let Some(reported) = self.to_supervisor.pop_front() {
+            self.supervisor_state = reported;
+        } else if self.watchdog_state.is_none() && !self.has_taken_over {
+            self.has_taken_over = true;
+            let event = self.process_event(&state).filter(|event| *event != Event::Timer);
+            self.dispatch(event.unwrap_or(Event::WatchdogDied));
+        } else if state.awaits_confirmation() {
+            if !self.has_taken_over && self.to_watchdog.contains(&Event::ExitConfirmed) {
+                return false;
+            }
+            let (signals, others): (VecDeque<_>, _) = self.inbox.drain(..).partition(is_signal);
+            self.inbox = others;
+            for event in signals.into_iter().chain([Event::ExitConfirmed]) {
+                self.dispatch(event);
+            }
+        } else {
+            let own_event = if self.has_taken_over { self.process_event(&state) } else { None };
+            let Some(event) = own_event.or_else(|| self.inbox.pop_front()) else { return false };
+            self.dispatch(event);
+        }
+        true
+    }
+
+    fn dispatch(&mut self, event: Event) {
+        if !self.has_taken_over {
+            return self.to_watchdog.push_back(event);
+        }
+        let mut state = self.supervisor_state;
+        self.apply(&mut state, event);
+        self.supervisor_state = state;
+    }
+
+    /// Returns the event that the parent of the command sees next.
+    fn process_event(&mut self, state: &RunState) -> Option<Event> {
+        if state.wake_at().is_some_and(|time| time <= TICK * self.now) {
+            return Some(Event::Timer);
+        }
+        let exit = Event::Exited(self.processes[0].status?);
+        let events = if self.is_working() { vec![exit] } else { vec![exit, Event::TreeEmpty] };
+        let event = events.into_iter().find(|event| !self.observed.contains(event))?;
+        self.observed.push(event);
+        Some(event)
+    }
+
+    fn apply(&mut self, state: &mut RunState, event: Event) {
+        if let Event::Renewed(deadlines) = event {
+            let ticks = deadlines.stop_at.as_millis() / TICK.as_millis();
+            self.reported_deadline = u32::try_from(ticks).expect("the time fits") + STOP_BEFORE;
+        }
+        let actions = state.step(TICK * self.now, event);
+        self.log.push(format!("{}: {event:?} -> {actions:?}", self.now));
+
+        for action in actions {
+            for (index, process) in self.processes.iter_mut().enumerate() {
+                let (signal, is_target) = match action {
+                    Action::SignalCommand(signal) => (signal, index == 0),
+                    Action::SignalTree(signal) => (signal, true),
+                    Action::SignalOtherGroups(signal) => (signal, !process.is_in_command_group),
+                    Action::SignalLeftovers(signal) => (signal, !process.is_signalled),
+                    Action::KillTree => (KILL, true),
+                    Action::Log(_) | Action::WarnOfLeftovers | Action::WarnOfDaemons => continue,
+                };
+                if signal != USR1 {
+                    process.is_signalled = true;
+                    self.has_cut_off |= is_target && process.status.is_none();
+                }
+                if is_target {
+                    process.receive(signal, self.now);
+                }
+            }
+        }
+    }
+}
+
+/// The checks.
+impl World {
+    fn is_working(&self) -> bool {
+        self.processes.iter().any(|process| process.status.is_none())
+    }
+
+    fn has(&self, fact: Fact) -> bool {
+        self.facts.iter().any(|(recorded, _)| *recorded == fact)
+    }
+
+    fn has_before_exit(&self, fact: Fact) -> bool {
+        self.facts.contains(&(fact, true))
+    }
+
+    /// Whether the command has ended by itself, so that its descendants are services and not work.
+    fn may_leave_processes(&self) -> bool {
+        let Some(status) = self.processes[0].status else { return false };
+        let is_killed = status & 0x7f != 0;
+        let is_interrupted = status != 0 && self.has_before_exit(Fact::Key);
+        let is_canceled = self.has_before_exit(Fact::Cancellation);
+        // An event can die with the watchdog, but that stops a command which is still running.
+        let is_reported = !self.has(Fact::WatchdogDeath);
+        !(self.has_cut_off || is_killed || (is_reported && (is_interrupted || is_canceled)))
+    }
+
+    /// Checks the moment at which `oarlock run` releases the lock, or reports a failure.
+    fn check_release(&mut self, exit: CommandExit) -> Result<(), String> {
+        let status = status_of(exit);
+        let code =
+            status.signal.map_or(i32::from(status.exit_code), |signal| 128 + signal.as_raw());
+        let failure = Failure::of_command(exit, true);
+        let result = failure.as_ref().map(|failure| failure.result);
+        let name =
+            result.map_or("success".to_owned(), |result| format!("{result:?}").to_lowercase());
+        self.ending = Some(format!("{code} {name}"));
+        self.log.push(format!("ends with {code} {name} after {:?}", self.facts));
+
+        let is_stopped = result == Some(WorkResult::Stopped);
+        let command_status =
+            self.processes[0].status.ok_or("the lock is released while work runs")?;
+        ensure(!(is_stopped && self.is_working()), "the lock is released while work runs")?;
+        ensure(is_stopped || self.may_leave_processes(), "work that was cut off is not a stop")?;
+
+        // A command that handles Ctrl-C and exits with 0 gives no reason for a stop.
+        let is_disturbed =
+            self.facts.iter().any(|(fact, _)| *fact != Fact::Key || command_status != 0);
+        let is_killed = command_status & 0x7f != 0;
+        ensure(!is_stopped || is_disturbed || is_killed, "a stop has no reason")?;
+
+        let command_code = if is_killed { 128 + command_status } else { command_status >> 8 };
+        match u8::try_from(code) {
+            Ok(LOST) => ensure(is_stopped && self.has(Fact::Loss), "exit code 79 is wrong")?,
+            Ok(TOO_LONG) => {
+                ensure(is_stopped && self.has(Fact::TimeLimit), "exit code 124 is wrong")?
+            }
+            _ => ensure(code == command_code, "the exit code is not that of the command")?,
+        }
+        ensure(
+            is_stopped || result.is_none() == (code == 0),
+            "the result contradicts the exit code",
+        )?;
+
+        // Only a request to stop may free the lock of failed work. Ctrl-C is one if it was fatal.
+        let is_requested = self.has(Fact::Cancellation) || self.has(Fact::Waiter);
+        let is_freed = failure.is_some_and(|failure| !failure.keeps_lock);
+        ensure(!is_freed || is_requested || code == 128 + INT, "a failure does not keep the lock")?;
+        self.check_signals()
+    }
+
+    /// Checks that the command has got no signal twice.
+    fn check_signals(&self) -> Result<(), String> {
+        let count = |signals: &[i32], signal| signals.iter().filter(|it| **it == signal).count();
+        let received = &self.processes[0].received;
+        for signal in [HUP, INT, USR1] {
+            ensure(count(received, signal) <= count(&self.sent, signal), "a signal arrives twice")?;
+        }
+
+        // A loss and the watchdog's death send a SIGTERM of their own. A waiter and `--at-most` do
+        // so only if the command is not stopping yet.
+        let is_ended = self.has(Fact::Loss) || self.has(Fact::WatchdogDeath);
+        let own_max = usize::from(is_ended) + usize::from(self.may_get_first_sigterm);
+        ensure(count(received, TERM) <= count(&self.sent, TERM) + own_max, "SIGTERM arrives twice")
+    }
+}
