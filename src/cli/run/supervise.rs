@@ -127,15 +127,14 @@ impl<'a> Supervisor<'a> {
                 continue;
             }
 
-            let wake_at = self.state.wake_at().filter(|_| !self.has_watchdog);
+            let wake_at = self.state.wake_at();
             tokio::select! {
                 biased;
                 report = self.setup.watchdog.next(), if self.has_watchdog => {
                     self.on_report(report).await;
                 }
-                // The processes cause events here only if the watchdog is gone.
                 event = self.executor.next_event(&mut self.setup.children, wake_at) => {
-                    self.step_without_watchdog(event).await;
+                    self.on_process_event(event).await;
                 }
                 signal = self.setup.signals.next() => self.on_own_signal(signal).await,
                 Some(trust) = renewals.next(), if self.args.on_lost == OnLost::End => {
@@ -204,6 +203,18 @@ impl<'a> Supervisor<'a> {
                 self.step_without_watchdog(event).await;
             }
         }
+    }
+
+    /// Handles a timer, or an exit. Exits are seen here only if the watchdog is gone.
+    async fn on_process_event(&mut self, event: Event) {
+        if event != Event::Timer || !self.has_watchdog {
+            return self.step_without_watchdog(event).await;
+        }
+
+        // The watchdog has the same timer, but may be suspended. Any message resumes it.
+        self.setup.watchdog.send(&event).await;
+        let report = self.setup.watchdog.next().await;
+        self.on_report(report).await;
     }
 
     /// Applies an event of the processes. The first one makes this process continue from the last

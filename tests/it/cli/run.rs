@@ -282,6 +282,29 @@ fn time_limit_kills_command_that_ignores_signals() {
 }
 
 #[test]
+fn time_limit_applies_while_watchdog_is_suspended() {
+    let cluster = Cluster::shared();
+    // With `--on-lost warn`, no renewal resumes the watchdog. The first signal is forwarded only once
+    // the watchdog has reported the start.
+    let file = cluster.dir.path().join("command");
+    let script = format!(
+        "trap 'kill -STOP $PPID' USR1; echo $$ > {}; for _ in $(seq 2400); do sleep 0.05; done",
+        file.display()
+    );
+    let arguments = ["run/frozen-guard", "--on-lost", "warn", "--at-most", "3s"];
+    let mut wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("a process");
+    let has_exited = eventually("the command begins", || {
+        let has_exited = wrapper.try_wait().expect("the process is polled").is_some();
+        (has_exited || file.exists()).then_some(has_exited)
+    });
+    if !has_exited {
+        signal(&wrapper, "-USR1");
+    }
+    let status = eventually("the wrapper exits", || wrapper.try_wait().expect("it is polled"));
+    assert_eq!(status.code(), Some(124));
+}
+
+#[test]
 fn startup_errors_print_one_line_and_acquire_no_lock() {
     let cluster = Cluster::shared();
     let closed = free_address();
