@@ -482,6 +482,7 @@ async fn conclude(
     // and so does an enclosing `oarlock run`, which would otherwise see an ordinary failure.
     if let Some(StopRequest::Interrupted(number)) = exit.request
         && let Some(signal) = Signal::from_named_raw(number)
+        && exit.cause == ExitCause::ByItself
         && placement != Placement::Shared
     {
         let _ = kill_current_process_group(signal);
