@@ -14,8 +14,6 @@ use rustix::io::Errno;
 use rustix::process::Pid;
 
 use crate::cli::CliError;
-use crate::cli::run::ipc::Start;
-use crate::cli::run::terminal::Placement;
 use crate::cli::run::{NOT_EXECUTABLE, NOT_FOUND};
 
 /// The search path if `PATH` is unset.
@@ -44,17 +42,23 @@ pub(super) fn check(command: &[OsString]) -> Result<(), CliError> {
     Err(CliError::exit(exit_code, format!("{}: {reason}", name.display())))
 }
 
-/// Spawns the command.
+/// Spawns the command in the process group `group`, where 0 is a new one, or else in that of this
+/// process.
 #[expect(clippy::needless_pass_by_value, reason = "only the command may keep its stdin open")]
-pub(super) fn spawn(start: &Start, stdin: OwnedFd) -> Result<Pid, CliError> {
-    let Some((program, arguments)) = start.command.split_first() else {
+pub(super) fn spawn(
+    command: &[OsString],
+    variables: &[(OsString, OsString)],
+    stdin: OwnedFd,
+    group: Option<i32>,
+) -> Result<Pid, CliError> {
+    let Some((program, arguments)) = command.split_first() else {
         return Err(CliError::usage("no command"));
     };
     let spawn = |command: &mut Command| {
-        if start.placement == Placement::Leader {
-            command.process_group(0);
+        if let Some(group) = group {
+            command.process_group(group);
         }
-        command.args(arguments).envs(start.variables.clone()).stdin(stdin.try_clone()?).spawn()
+        command.args(arguments).envs(variables.to_vec()).stdin(stdin.try_clone()?).spawn()
     };
 
     let mut result = spawn(&mut Command::new(program));

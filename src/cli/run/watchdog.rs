@@ -10,12 +10,14 @@
 //! that group, so that neither Ctrl-Z nor `kill -9 %1` reaches it.
 
 use std::io;
+use std::os::fd::OwnedFd;
 
 use oarlock_client::since_boot;
 use oarlock_platform::platform;
-use rustix::process::{Signal, getpid, getppid, kill_process_group, setpgid, setsid};
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group, setpgid, setsid};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::cli::CliError;
 use crate::cli::run::children::Children;
 use crate::cli::run::executor::Executor;
 use crate::cli::run::ipc::{IpcChannel, Start, WatchdogReport, connect_to_supervisor};
@@ -51,6 +53,7 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
     // `oarlock run` closes the channel if it does not get its locks.
     let Some(start) = supervisor.next::<Start>().await else { return Ok(()) };
     let is_shared = start.placement == Placement::Shared;
+
     // The command would miss a signal that its group has already received.
     while let Some(signal) = group_signals.pending().await {
         if is_shared && matches!(signal, Signal::INT | Signal::QUIT | Signal::TERM) {
@@ -58,42 +61,64 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
         }
     }
 
-    let job_control_of = |group: CommandGroup| group.job_control(getppid()?);
-    if start.placement == Placement::Foreground
-        && let Some(job_control) = job_control_of(CommandGroup::Separate(getpid()))
-    {
-        job_control.lend_terminal();
-    }
-
-    let command_pid = match program::spawn(&start, stdin) {
-        Ok(pid) => pid,
+    let (command_pid, group) = match start_command(&start, stdin) {
+        Ok(started) => started,
         Err(error) => {
             supervisor.send(&WatchdogReport::NotStarted(error.exit_code, error.message)).await;
             return Ok(());
         }
     };
-
-    let group = CommandGroup::of(start.placement, getpid(), command_pid);
-    let job_control = job_control_of(group);
-    // The watchdog leaves the session too. As a parent in another group of the same session, it would
-    // make the kernel honour Ctrl-Z even where no shell can resume the job, as under `ssh -t`.
-    if is_shared && setsid().is_err() {
-        setpgid(None, None)?;
-    }
-    if start.placement == Placement::Leader
-        && let Some(job_control) = &job_control
-    {
-        // This fails only if the command has already left its group.
-        let _ = setpgid(None, Some(command_pid));
-        job_control.lend_terminal();
-        let _ = kill_process_group(command_pid, Signal::CONT);
-    }
     supervisor.send(&WatchdogReport::Started(command_pid.as_raw_pid())).await;
 
+    let job_control = job_control_of(group);
     let executor = Executor::new(ProcessTree::below(getpid(), group), command_pid);
     let watchdog = Watchdog { supervisor, children, group_signals, job_control, executor };
     watchdog.watch(start.state).await;
     Ok(())
+}
+
+/// Starts the command in its process group, and moves the watchdog to its own place.
+fn start_command(start: &Start, stdin: OwnedFd) -> Result<(Pid, CommandGroup), CliError> {
+    let spawn = |group| program::spawn(&start.command, &start.variables, stdin, group);
+    let lend_terminal = |group| job_control_of(group).inspect(JobControl::lend_terminal);
+
+    let group = CommandGroup::of(start.placement, getpid(), getpid());
+    match start.placement {
+        Placement::Background => Ok((spawn(None)?, group)),
+        Placement::Foreground => {
+            lend_terminal(group);
+            Ok((spawn(None)?, group))
+        }
+        Placement::Leader => {
+            let command_pid = spawn(Some(0))?;
+            let _ = setpgid(None, Some(command_pid));
+            lend_terminal(CommandGroup::Separate(command_pid));
+            // The command may have used the terminal already.
+            let _ = kill_process_group(command_pid, Signal::CONT);
+            Ok((command_pid, CommandGroup::Separate(command_pid)))
+        }
+        Placement::Shared => {
+            // The watchdog leaves first, so that it survives whatever happens to the job while the
+            // command starts. A group outside this container can only be inherited.
+            let job_group = Pid::from_raw(group.id()).filter(|_| setpgid(None, None).is_ok());
+            let command_pid = spawn(job_group.map(Pid::as_raw_pid))?;
+
+            // A parent in the same session would make the kernel honour Ctrl-Z even where no shell
+            // can resume the job, as under `ssh -t`. A group leader cannot leave its session, so the
+            // watchdog rejoins the job for this one call.
+            if let Some(job_group) = job_group {
+                let _ = setpgid(None, Some(job_group));
+            }
+            if setsid().is_err() {
+                let _ = setpgid(None, None);
+            }
+            Ok((command_pid, group))
+        }
+    }
+}
+
+fn job_control_of(group: CommandGroup) -> Option<JobControl> {
+    group.job_control(getppid()?)
 }
 
 impl Watchdog {

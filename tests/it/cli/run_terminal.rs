@@ -246,7 +246,7 @@ fn full_screen_programs_work_as_under_flock() {
             ("$L seq 1001 1100 | less\n", "1023"),
             ("G", "1100"),
             ("q", "<0> "),
-            ("seq 2001 2003 > text; $L vim -u NONE -n text\n", "2003"),
+            ("seq 2001 2004 > text; $L vim -u NONE -n text\n", "2003"),
             ("\x1a", "<148> "),
             ("fg\n", "2003"),
             ("ddZZ", "<0> "),
@@ -440,6 +440,21 @@ fn run_nested_twice_detects_deadlock_on_terminal() {
         "$OARLOCK run terminal/a -- $OARLOCK run terminal/b -- $OARLOCK run terminal/a --wait {wait} -- true\n"
     ));
     terminal.expect("<75> ");
+}
+
+#[test]
+fn worker_is_stopped_if_job_is_killed_at_start() {
+    let cluster = Cluster::shared();
+    let mut terminal = Terminal::with_shell(&cluster);
+    // The command kills its job as soon as a worker is running, in another session if possible.
+    let escape = if is_fallback() { "" } else { "setsid" };
+    let script = format!(
+        "{escape} sh -c 'echo $$ > worker; exec sleep 600' &\n\
+         until [ -s worker ]; do :; done; kill -KILL 0"
+    );
+    terminal.start_job("$OARLOCK run terminal/early-kill --", &script);
+    let worker = pid(&terminal.file("worker"));
+    eventually("the worker is stopped", || (!is_running(&worker)).then_some(()));
 }
 
 #[test]
