@@ -523,7 +523,7 @@ impl World {
         match u8::try_from(code) {
             Ok(LOST) => ensure(is_stopped && self.has(Fact::Loss), "exit code 79 is wrong")?,
             Ok(TOO_LONG) => {
-                ensure(is_stopped && self.has(Fact::TimeLimit), "exit code 124 is wrong")?
+                ensure(is_stopped && self.has(Fact::TimeLimit), "exit code 124 is wrong")?;
             }
             _ => ensure(code == command_code, "the exit code is not that of the command")?,
         }
