@@ -125,8 +125,7 @@ impl Watchdog {
     async fn watch(mut self, mut state: RunState) {
         let mut has_supervisor = true;
         while state.exit().is_none() {
-            // A pending renewal must be seen before its deadline fires, and an interrupt must be
-            // reported before the exit that it causes.
+            // A pending renewal must be seen before its deadline fires.
             let event = tokio::select! {
                 biased;
                 event = self.supervisor.next(), if has_supervisor => {
@@ -139,6 +138,13 @@ impl Watchdog {
                 }
                 event = self.executor.next_event(&mut self.children, state.wake_at()) => event,
             };
+
+            // A signal must be reported before the exit that it has caused.
+            while matches!(event, Event::Exited(_))
+                && let Some(signal) = self.group_signals.pending().await
+            {
+                self.on_group_signal(signal).await;
+            }
 
             // The report precedes the actions, because SIGKILL may end this process too.
             let actions = state.step(since_boot(), event);
@@ -156,15 +162,17 @@ impl Watchdog {
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
     async fn on_group_signal(&mut self, signal: Signal) {
-        let Some(job_control) = &self.job_control else { return };
-        if SUSPENDING_SIGNALS.contains(&signal) {
+        // The keyboard signals only the foreground group.
+        let is_key = matches!(signal, Signal::INT | Signal::QUIT)
+            && self.job_control.as_ref().is_some_and(JobControl::command_has_terminal);
+
+        if is_key || signal == Signal::HUP {
+            self.supervisor.send(&WatchdogReport::Signalled(signal.as_raw())).await;
+        } else if SUSPENDING_SIGNALS.contains(&signal)
+            && let Some(job_control) = &self.job_control
+        {
             job_control.suspend_job(signal);
             self.supervisor.send(&WatchdogReport::Suspended).await;
-        } else if signal == Signal::HUP
-            || (signal != Signal::TERM && job_control.command_has_terminal())
-        {
-            // The keyboard signals only the foreground group.
-            self.supervisor.send(&WatchdogReport::Signalled(signal.as_raw())).await;
         }
     }
 }
