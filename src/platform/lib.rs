@@ -107,10 +107,6 @@ pub trait Platform {
     /// the signals for termination and job control, SIGUSR1 and SIGUSR2.
     fn ignored_signals(&self) -> SignalSet;
 
-    /// Whether the `si_code` of a signal shows that the kernel has sent it, as for a key of the
-    /// terminal, and not a process. The fallback returns false.
-    fn is_kernel_signal(&self, code: i32) -> bool;
-
     /// Returns the name of the real user of this process, if the user has one.
     fn user_name(&self) -> Option<String>;
 

@@ -13,7 +13,8 @@ use tokio::time::sleep;
 use crate::cli::run::children::Children;
 use crate::cli::run::log_line;
 use crate::cli::run::process_tree::{ForeignProcesses, ProcessTree};
-use crate::cli::run::state_machine::{Action, Event};
+use crate::cli::run::state_machine::{Action, Event, Route};
+use crate::cli::run::witness::Sender;
 
 /// Interval for polling a tree whose exit is not reported by SIGCHLD.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,6 +61,22 @@ impl Executor {
                 },
             }
         }
+    }
+
+    /// Returns the route of a signal that `senders` have sent to the command's process group.
+    pub(super) fn route_from(&mut self, senders: Vec<Sender>) -> Route {
+        let routes = senders.into_iter().map(|sender| match sender {
+            None => Route::Terminal,
+            Some(0) => Route::Group,
+            // The command may have exited by now, as after `trap 'kill 0' EXIT`.
+            Some(pid) if pid == self.command_pid.as_raw_pid() => Route::Own,
+            Some(pid) => match self.tree.contains(pid) {
+                Some(true) => Route::Own,
+                Some(false) => Route::Group,
+                None => Route::Unknown,
+            },
+        });
+        routes.max().unwrap_or(Route::Direct)
     }
 
     pub(super) fn perform(&mut self, action: Action) {

@@ -86,6 +86,10 @@ impl Failure {
             (_, Some(StopRequest::WatchdogKilled), _) => {
                 "the watchdog of the command was killed".to_owned()
             }
+            // Only a certain cancellation may release the lock of a command that has failed.
+            (_, Some(StopRequest::Signalled), _) if exit.status.success() => {
+                return Some(Self::stopped("the command was told to terminate"));
+            }
             // Ctrl-C is a cancellation if it has killed the command, or the child of its shell.
             (_, Some(StopRequest::Interrupted(key)), signal)
                 if signal == Some(key) || code == 128 + key =>
@@ -295,6 +299,7 @@ mod tests {
             (ExitCause::Lost, None, true),
             (ExitCause::Lost, Some(StopRequest::Canceled), false),
             (ExitCause::ByItself, Some(StopRequest::WatchdogKilled), true),
+            (ExitCause::ByItself, Some(StopRequest::Signalled), false),
             (ExitCause::ByItself, Some(StopRequest::Canceled), false),
             (ExitCause::ByItself, Some(StopRequest::GaveWay), false),
         ] {

@@ -86,6 +86,8 @@ enum Health {
 enum Fact {
     Key,
     Cancellation,
+    /// A termination signal that may have come from the command itself.
+    UnknownSender,
     Waiter,
     /// The lock was lost, or its renewal was overdue.
     Loss,
@@ -298,7 +300,7 @@ impl World {
     }
 
     fn inject_fault(&mut self) {
-        let fault = self.rng.below(14);
+        let fault = self.rng.below(16);
         self.log.push(format!("{}: fault {fault}", self.now));
         let route = pick(&mut self.rng, &[Route::Direct, Route::Group]);
         let can_fail = self.watchdog_state.is_some() && self.supervisor != Health::Dead;
@@ -330,6 +332,8 @@ impl World {
                 self.watchdog_state = None;
                 self.watchdog_died_at = Some(self.now);
             }
+            14 => self.deliver(TERM, Route::Own),
+            15 => self.send_signal(Fact::UnknownSender, TERM, Route::Unknown),
             _ => {}
         }
     }
@@ -489,7 +493,8 @@ impl World {
         let Some(status) = self.processes[0].status else { return false };
         let is_killed = status & 0x7f != 0;
         let is_interrupted = status != 0 && self.has_before_exit(Fact::Key);
-        let is_canceled = self.has_before_exit(Fact::Cancellation);
+        let is_canceled =
+            self.has_before_exit(Fact::Cancellation) || self.has_before_exit(Fact::UnknownSender);
         // An event can die with the watchdog, but that stops a command which is still running.
         let is_reported = !self.has(Fact::WatchdogDeath);
         !(self.has_cut_off || is_killed || (is_reported && (is_interrupted || is_canceled)))
@@ -533,7 +538,9 @@ impl World {
         )?;
 
         // Only a request to stop may free the lock of failed work. Ctrl-C is one if it was fatal.
-        let is_requested = self.has(Fact::Cancellation) || self.has(Fact::Waiter);
+        let is_requested = self.has(Fact::Cancellation)
+            || self.has(Fact::Waiter)
+            || (self.has(Fact::UnknownSender) && code == 0);
         let is_freed = failure.is_some_and(|failure| !failure.keeps_lock);
         ensure(!is_freed || is_requested || code == 128 + INT, "a failure does not keep the lock")?;
         self.check_signals()

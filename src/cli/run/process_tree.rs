@@ -192,6 +192,13 @@ impl ProcessTree {
         members
     }
 
+    /// Whether a process is a descendant. Returns `None` if no scan shows it.
+    pub(super) fn contains(&mut self, pid: i32) -> Option<bool> {
+        let processes = self.scan();
+        let is_listed = processes.iter().any(|process| process.id() == pid);
+        is_listed.then(|| self.member_pids(&processes).contains(&pid))
+    }
+
     /// Returns `name (pid)` for each live descendant.
     pub(super) fn names(&mut self) -> Vec<String> {
         let processes = self.scan();

@@ -61,7 +61,7 @@ impl RunSetup {
         let shares_group = placement == Placement::Shared;
         let start = |name| {
             HelperProcess::start(name, shares_group).map_err(|error| {
-                CliError::node(format!("cannot start the watchdog process: {error}"))
+                CliError::node(format!("cannot start the helper process {name}: {error}"))
             })
         };
         let watchdog = start(WATCHDOG_NAME)?;

@@ -102,6 +102,8 @@ pub(super) enum StopRequest {
     /// Ctrl-C or Ctrl-\, with its signal. The command may continue and succeed, as `psql` does.
     Interrupted(i32),
     WatchdogKilled,
+    /// A termination signal by [`Route::Unknown`], which may be part of the command's own cleanup.
+    Signalled,
     /// A termination signal from another process, or a closed terminal.
     Canceled,
     GaveWay,
@@ -115,15 +117,20 @@ pub(super) struct CommandExit {
     pub(super) request: Option<StopRequest>,
 }
 
-/// How a signal has arrived, which shows whether the command already has it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// How a signal has arrived, which shows whether the command already has it. If several copies
+/// arrive together, the last route in this list applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Route {
     /// The signal has not reached the command.
     Direct,
-    /// A process has sent the signal to the command's whole process group.
-    Group,
+    /// The command or a descendant has signalled its own process group, as with `kill 0`.
+    Own,
     /// The terminal has sent the signal to that group.
     Terminal,
+    /// A process has signalled that group, and has exited before it could be identified.
+    Unknown,
+    /// A process outside the command has signalled that group.
+    Group,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -267,25 +274,27 @@ impl RunState {
             let is_missing = route == Route::Direct && self.is_running();
             return if is_missing { vec![Action::SignalCommand(signal)] } else { Vec::new() };
         }
-        if route != Route::Terminal {
-            return self.request_stop(StopRequest::Canceled, signal, route);
-        }
 
-        // The command decides what a key means, and its exit shows the decision.
-        if !matches!(self.phase, Phase::Draining { .. }) {
-            self.request = self.request.max(Some(StopRequest::Interrupted(signal)));
+        match route {
+            Route::Direct | Route::Group => self.request_stop(StopRequest::Canceled, signal, route),
+            Route::Unknown => self.request_stop(StopRequest::Signalled, signal, route),
+            // The command decides what a key means, and its exit shows the decision.
+            Route::Terminal if !matches!(self.phase, Phase::Draining { .. }) => {
+                self.request = self.request.max(Some(StopRequest::Interrupted(signal)));
+                Vec::new()
+            }
+            Route::Terminal | Route::Own => Vec::new(),
         }
-        Vec::new()
     }
 
     /// Asks the tree to exit, without a time limit.
     fn request_stop(&mut self, request: StopRequest, signal: i32, route: Route) -> Vec<Action> {
         self.request = self.request.max(Some(request));
         self.stop_signal = Some(signal);
-        match route {
-            Route::Direct => vec![Action::SignalTree(signal)],
-            Route::Group | Route::Terminal => vec![Action::SignalOtherGroups(signal)],
+        if route == Route::Direct {
+            return vec![Action::SignalTree(signal)];
         }
+        vec![Action::SignalOtherGroups(signal)]
     }
 
     /// Sends SIGTERM unless that was done before, and schedules SIGKILL no later than `kill_at` and

@@ -19,7 +19,7 @@ use crate::cli::run::state_machine::{
     Action, CommandExit, Deadlines, Event, ExitCause, Route, RunState,
 };
 use crate::cli::run::terminal::{BRIEF_WAIT, CommandGroup, JobControl, process_group};
-use crate::cli::run::witness::{route_of, take_route};
+use crate::cli::run::witness::{group_senders, take_senders};
 use crate::cli::run::{LOST, OnLost, RunArgs, log_line};
 use crate::cli::signals::FORWARDED_SIGNALS;
 
@@ -54,7 +54,7 @@ impl<'a> Supervisor<'a> {
         // The command cannot have received the signals that its group got during the wait.
         if let Some(witness) = &mut setup.witness {
             for signal in FORWARDED_SIGNALS {
-                take_route(witness, signal).await;
+                take_senders(witness, signal).await;
             }
         }
         setup.check_interrupted().await?;
@@ -238,12 +238,14 @@ impl<'a> Supervisor<'a> {
     async fn on_own_signal(&mut self, signal: Signal) {
         let mut route = Route::Direct;
         if let Some(witness) = &mut self.setup.witness {
-            route = route_of(witness, signal, &mut self.setup.signals).await;
+            let senders = group_senders(witness, signal, &mut self.setup.signals).await;
+            route = self.executor.route_from(senders);
         }
 
         // A signal to the shared group misses a command that has left it, as `timeout` does.
         let command_group = process_group(self.executor.command_pid);
-        if command_group.is_some() && command_group != process_group(getpid()) {
+        let has_left = command_group.is_some() && command_group != process_group(getpid());
+        if has_left && route != Route::Own {
             route = Route::Direct;
         }
         self.on_signal(signal, route).await;

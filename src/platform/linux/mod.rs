@@ -91,11 +91,6 @@ impl Platform for Linux {
         processes::ignored_signals()
     }
 
-    fn is_kernel_signal(&self, code: i32) -> bool {
-        const SI_KERNEL: i32 = 0x80;
-        code == SI_KERNEL
-    }
-
     fn user_name(&self) -> Option<String> {
         let passwd = fs::read("/etc/passwd").ok()?;
         find_user(process::getuid().as_raw(), &String::from_utf8_lossy(&passwd))

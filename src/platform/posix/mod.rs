@@ -95,10 +95,6 @@ impl Platform for Posix {
         programs::ignored_signals()
     }
 
-    fn is_kernel_signal(&self, _code: i32) -> bool {
-        false
-    }
-
     fn user_name(&self) -> Option<String> {
         programs::user_name()
     }

@@ -399,6 +399,33 @@ fn stopped_command_leaves_other_processes_of_job_alone() {
 }
 
 #[test]
+fn signal_from_command_to_its_group_is_no_cancellation() {
+    let cluster = Cluster::shared();
+    // The sender is the command, a descendant that lives on, or one that exits immediately.
+    let lasting = "sh -c 'trap \"\" TERM; kill 0; echo > sent; while [ -e sent ]; do sleep 0.05; done' &\n\
+         until [ -e sent ]; do sleep 0.05; done";
+    for (case, script, code) in [
+        ("success", "kill 0", 0),
+        ("failure", "kill 0", 3),
+        ("fatal", "trap - TERM; kill 0", 143),
+        ("lasting", lasting, 0),
+        ("brief", "sh -c 'kill 0'", 3),
+    ] {
+        let lock = format!("terminal/own-{case}");
+        let mut terminal = Terminal::with_shell(&cluster);
+        let wrapper = format!("$OARLOCK run {lock} --on-failure keep --");
+        terminal.start_job(&wrapper, &format!("trap : TERM\n{script}\nexit {code}"));
+        terminal.expect(&format!("<{code}> "));
+
+        if code == 0 {
+            assert_eq!(result_of(&cluster, &lock), "success", "{case}");
+        } else {
+            assert!(terminal.read("screen").contains("stays locked"), "{case}");
+        }
+    }
+}
+
+#[test]
 fn timeout_as_command_works_as_at_prompt() {
     // Under `flock`, `timeout` loses the terminal. `env` stands for no wrapper at all.
     compare_with(
