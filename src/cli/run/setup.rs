@@ -1,7 +1,7 @@
 //! Sets up signal handling and the watchdog before the locks are requested, so that the command can
 //! start immediately after the grant and never runs unsupervised.
 
-use std::path::Path;
+use std::ffi::OsString;
 
 use oarlock_platform::platform;
 use rustix::process::Signal;
@@ -31,7 +31,7 @@ pub(super) struct RunSetup {
 impl RunSetup {
     /// Prepares the supervision of a command. This starts the watchdog, a second process that
     /// spawns the command and stops it if this process dies or the lease runs out.
-    pub(super) fn new(program: &Path) -> Result<Self, CliError> {
+    pub(super) fn new(command: &[OsString]) -> Result<Self, CliError> {
         // Register the handlers first, so that no later signal is missed.
         let signals = Signals::register(&FORWARDED_SIGNALS);
         let children = Children::new()
@@ -57,7 +57,7 @@ impl RunSetup {
 
         let terminal = Terminal::open();
         let can_find_descendants = platform().adopts_orphans() && earlier_processes.is_complete();
-        let placement = Placement::choose(program, terminal.is_some(), can_find_descendants);
+        let placement = Placement::choose(command, terminal.is_some(), can_find_descendants);
         let shares_group = placement == Placement::Shared;
         let start = |name| {
             HelperProcess::start(name, shares_group).map_err(|error| {

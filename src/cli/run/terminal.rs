@@ -8,8 +8,10 @@
 //! command's descendants cannot all be found one by one, the command needs a separate group, and
 //! [`JobControl`] connects that group to the shell's job.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -46,7 +48,11 @@ pub(super) enum Placement {
 }
 
 impl Placement {
-    pub(super) fn choose(program: &Path, has_terminal: bool, can_find_descendants: bool) -> Self {
+    pub(super) fn choose(
+        command: &[OsString],
+        has_terminal: bool,
+        can_find_descendants: bool,
+    ) -> Self {
         // A separate group must not take the terminal from a pager at the end of the pipeline, or
         // from a script that has started `oarlock run` with `&`, and thus without its input.
         let output_type = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
@@ -54,9 +60,11 @@ impl Placement {
         let may_take_terminal = has_terminal && io::stdin().is_terminal() && !is_piped;
 
         // `timeout` makes itself a group leader. It keeps the terminal only as the first process of
-        // a shell's job, and `oarlock run` has taken that place.
-        let leaves_group = program.ends_with(SIGNAL_FORWARDER);
-        if may_take_terminal && leaves_group && getpgrp() == getpid() {
+        // a shell's job, and `oarlock run` has taken that place. With an option, it may not lead a
+        // group (`--foreground`), or may kill a watchdog that has joined the group (`-s KILL`).
+        let leaves_group = Path::new(&command[0]).ends_with(SIGNAL_FORWARDER);
+        let has_options = command.get(1).is_some_and(|first| first.as_bytes().starts_with(b"-"));
+        if may_take_terminal && leaves_group && !has_options && getpgrp() == getpid() {
             Self::Leader
         } else if has_terminal && can_find_descendants {
             Self::Shared

@@ -23,8 +23,9 @@ use crate::cli::run::executor::Executor;
 use crate::cli::run::ipc::{IpcChannel, Start, WatchdogReport, connect_to_supervisor};
 use crate::cli::run::process_tree::{ProcessTree, WATCHDOG_NAME};
 use crate::cli::run::program;
-use crate::cli::run::state_machine::{Event, RunState};
+use crate::cli::run::state_machine::{Event, Route, RunState};
 use crate::cli::run::terminal::{CommandGroup, JobControl, Placement, SUSPENDING_SIGNALS};
+use crate::cli::run::witness::SenderLog;
 use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
 /// The highest number of a standard signal.
@@ -36,12 +37,15 @@ struct Watchdog {
     supervisor: IpcChannel,
     children: Children,
     group_signals: Signals,
+    key_senders: SenderLog,
     job_control: Option<JobControl>,
     executor: Executor,
 }
 
 /// The entry point of the watchdog process.
 pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
+    // Handlers run in the order of their registration, so a sender is recorded before its signal.
+    let key_senders = SenderLog::register(&[Signal::INT, Signal::QUIT])?;
     let mut group_signals =
         Signals::register(&[TERMINATION_SIGNALS.as_slice(), &SUSPENDING_SIGNALS].concat());
     survive_signals();
@@ -72,7 +76,8 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
 
     let job_control = job_control_of(group);
     let executor = Executor::new(ProcessTree::below(getpid(), group), command_pid);
-    let watchdog = Watchdog { supervisor, children, group_signals, job_control, executor };
+    let watchdog =
+        Watchdog { supervisor, children, group_signals, key_senders, job_control, executor };
     watchdog.watch(start.state).await;
     Ok(())
 }
@@ -162,8 +167,10 @@ impl Watchdog {
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
     async fn on_group_signal(&mut self, signal: Signal) {
-        // The keyboard signals only the foreground group.
-        let is_key = matches!(signal, Signal::INT | Signal::QUIT)
+        // The keyboard signals only the foreground group. On macOS, the sender of a key can be the
+        // terminal emulator. A key that a nested run passes on counts as the command's own signal.
+        let route = self.executor.route_from(self.key_senders.take(signal.as_raw()));
+        let is_key = matches!(route, Route::Terminal | Route::Group)
             && self.job_control.as_ref().is_some_and(JobControl::command_has_terminal);
 
         if is_key || signal == Signal::HUP {

@@ -447,6 +447,34 @@ fn timeout_as_command_works_as_at_prompt() {
 }
 
 #[test]
+fn sigint_from_command_is_no_key() {
+    let cluster = Cluster::shared();
+    let commands =
+        [("timeout -s INT 0.1 sleep 120", 124), ("sh -c 'trap : INT; kill -INT 0; exit 3'", 3)];
+    for (index, wrapper) in WRAPPERS.iter().enumerate() {
+        for (case, (command, code)) in commands.iter().enumerate() {
+            let lock = format!("terminal/no-key-{index}-{case}");
+            let mut terminal = Terminal::with_shell(&cluster);
+            terminal.press(&format!("{wrapper} {lock} -- {command}\n"));
+            terminal.expect(&format!("<{code}> "));
+            assert_eq!(result_of(&cluster, &lock), "failed", "{wrapper} {command}");
+        }
+    }
+}
+
+#[test]
+fn signal_reaches_descendants_of_timeout_in_foreground() {
+    let cluster = Cluster::shared();
+    let mut terminal = Terminal::with_shell(&cluster);
+    let script =
+        format!("trap : TERM; sh -c 'trap \"echo $$ > told; exit\" TERM; echo $$ > pid; {IDLE}'");
+    terminal.start_job("$OARLOCK run terminal/foreground -- timeout --foreground 600", &script);
+    let (job, child) = (terminal.pid("job"), terminal.pid("pid"));
+    kill_process(job, Signal::TERM).expect("the signal is sent");
+    assert_eq!(terminal.pid("told"), child);
+}
+
+#[test]
 fn ctrl_c_reaches_command_that_has_left_process_group() {
     let cluster = Cluster::shared();
     let mut terminal = Terminal::with_shell(&cluster);
