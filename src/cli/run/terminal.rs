@@ -10,7 +10,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -53,18 +53,18 @@ impl Placement {
         has_terminal: bool,
         can_find_descendants: bool,
     ) -> Self {
-        // A separate group must not take the terminal from a pager at the end of the pipeline, or
-        // from a script that has started `oarlock run` with `&`, and thus without its input.
+        // A separate group must not take the terminal from the other processes of the job: from a
+        // caller such as `make -j`, which then leads the job, or from a pager in the pipeline.
         let output_type = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let is_piped = matches!(output_type, Ok(FileType::Fifo | FileType::Socket));
-        let may_take_terminal = has_terminal && io::stdin().is_terminal() && !is_piped;
+        let may_take_terminal = has_terminal && getpgrp() == getpid() && !is_piped;
 
         // `timeout` makes itself a group leader. It keeps the terminal only as the first process of
         // a shell's job, and `oarlock run` has taken that place. With an option, it may not lead a
         // group (`--foreground`), or may kill a watchdog that has joined the group (`-s KILL`).
         let leaves_group = Path::new(&command[0]).ends_with(SIGNAL_FORWARDER);
         let has_options = command.get(1).is_some_and(|first| first.as_bytes().starts_with(b"-"));
-        if may_take_terminal && leaves_group && !has_options && getpgrp() == getpid() {
+        if may_take_terminal && leaves_group && !has_options {
             Self::Leader
         } else if has_terminal && can_find_descendants {
             Self::Shared

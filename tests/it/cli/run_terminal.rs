@@ -399,6 +399,22 @@ fn stopped_command_leaves_other_processes_of_job_alone() {
 }
 
 #[test]
+fn command_leaves_terminal_to_its_caller() {
+    compare_with_flock(
+        "caller",
+        &[
+            (
+                "sh -c '$L sh -c \"touch a; while [ -e a ]; do sleep 0.05; done\" < /dev/tty & \
+                 until [ -e a ]; do sleep 0.05; done; echo ask$?; read a; rm a; wait; echo got:$a'\n",
+                "ask0",
+            ),
+            ("one\n", "got:one"),
+            ("", "<0> "),
+        ],
+    );
+}
+
+#[test]
 fn signal_from_command_to_its_group_is_no_cancellation() {
     let cluster = Cluster::shared();
     // The sender is the command, a descendant that lives on, or one that exits immediately.
