@@ -107,6 +107,10 @@ pub trait Platform {
     /// the signals for termination and job control, SIGUSR1 and SIGUSR2.
     fn ignored_signals(&self) -> SignalSet;
 
+    /// Makes the kernel resume this process if it is suspended when its parent exits. The fallback
+    /// does nothing.
+    fn resume_at_parent_exit(&self);
+
     /// Returns the name of the real user of this process, if the user has one.
     fn user_name(&self) -> Option<String>;
 

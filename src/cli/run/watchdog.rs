@@ -3,7 +3,8 @@
 //! `oarlock run` can be killed or suspended, and then cannot stop its command when the lease
 //! expires. The watchdog therefore runs the state machine, and terminates the whole process tree if
 //! `oarlock run` exits or fails to extend the deadline in time. On Linux, it adopts orphans so that
-//! none escapes.
+//! none escapes. The command can outlive its lock only if neither process is able to act, as when
+//! the watchdog is killed while the job is suspended.
 //!
 //! If the command has a separate process group, the watchdog is in it, and reports the signals that
 //! the terminal sends to it. If the command shares the group of `oarlock run`, the watchdog leaves
@@ -50,6 +51,7 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
         Signals::register(&[TERMINATION_SIGNALS.as_slice(), &SUSPENDING_SIGNALS].concat());
     survive_signals();
     platform().adopt_orphans();
+    platform().resume_at_parent_exit();
     platform().set_process_name(WATCHDOG_NAME);
     let children = Children::new()?;
     let (mut supervisor, stdin) = connect_to_supervisor()?;

@@ -91,6 +91,10 @@ impl Platform for Linux {
         processes::ignored_signals()
     }
 
+    fn resume_at_parent_exit(&self) {
+        let _ = process::set_parent_process_death_signal(Some(process::Signal::CONT));
+    }
+
     fn user_name(&self) -> Option<String> {
         let passwd = fs::read("/etc/passwd").ok()?;
         find_user(process::getuid().as_raw(), &String::from_utf8_lossy(&passwd))

@@ -95,6 +95,8 @@ impl Platform for Posix {
         programs::ignored_signals()
     }
 
+    fn resume_at_parent_exit(&self) {}
+
     fn user_name(&self) -> Option<String> {
         programs::user_name()
     }

@@ -530,6 +530,27 @@ fn worker_is_stopped_if_job_is_killed_at_start() {
 }
 
 #[test]
+fn suspended_watchdog_stops_worker_of_killed_job() {
+    let cluster = Cluster::shared();
+    let mut terminal = Terminal::with_shell(&cluster);
+    // With this TTL, no renewal resumes the watchdog. SIGUSR1 is forwarded only once the watchdog
+    // has left the job, and `ps` shows a suspended process with the state T.
+    let escape = if is_fallback() { "" } else { "setsid" };
+    let script = format!(
+        "trap 'until ps -o stat= -p $PPID | grep -q T; do kill -STOP $PPID; done; \
+         echo $$ > suspended' USR1\n\
+         {escape} sh -c 'echo $$ > worker; exec sleep 600' &\n{IDLE}"
+    );
+    terminal.start_job("$OARLOCK run terminal/suspended-watchdog --ttl 1h --", &script);
+    let (job, worker) = (terminal.pid("job"), pid(&terminal.file("worker")));
+    kill_process(job, Signal::USR1).expect("the signal is sent");
+    terminal.pid("suspended");
+
+    kill_process_group(job, Signal::KILL).expect("the signal is sent");
+    eventually("the worker is stopped", || (!is_running(&worker)).then_some(()));
+}
+
+#[test]
 fn work_of_suspended_or_killed_job_ends_before_its_lock() {
     let cluster = &Cluster::shared();
     std::thread::scope(|scope| {
