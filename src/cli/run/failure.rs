@@ -90,17 +90,12 @@ impl Failure {
             (_, Some(StopRequest::Signalled), _) if exit.status.success() => {
                 return Some(Self::stopped("the command was told to terminate"));
             }
-            // Ctrl-C is a cancellation if it has killed the command, or the child of its shell.
-            (_, Some(StopRequest::Interrupted(key)), signal)
-                if signal == Some(key) || code == 128 + key =>
-            {
-                return Some(Self::stopped("the command was told to terminate"));
-            }
             (_, _, Some(signal)) => format!("the command was killed by signal {signal}"),
             _ if code == 0 => return None,
-            (_, interrupt, None) => {
+            // Ctrl-C is no cancellation: the command may continue, as `psql` does, and fail later.
+            (_, request, None) => {
                 // A shell whose child is killed by signal N exits with 128 + N.
-                if interrupt.is_none() && !(1..=SIGNAL_MAX).contains(&(code - 128)) {
+                if request.is_none() && !(1..=SIGNAL_MAX).contains(&(code - 128)) {
                     result = WorkResult::Failed;
                 }
                 format!("the command failed with exit code {code}")
@@ -309,17 +304,11 @@ mod tests {
     }
 
     #[test]
-    fn command_killed_by_ctrl_c_keeps_no_lock() {
-        for status in [2, 130 << 8] {
+    fn any_failure_after_ctrl_c_is_stop_that_keeps_lock() {
+        for status in [2, 130 << 8, 1 << 8] {
             let exit =
                 CommandExit { request: Some(StopRequest::Interrupted(2)), ..exit_with(status) };
-            assert_eq!(classify(exit), Some((WorkResult::Stopped, false)));
+            assert_eq!(classify(exit), Some((WorkResult::Stopped, true)), "{status}");
         }
-    }
-
-    #[test]
-    fn failure_after_handled_ctrl_c_is_stop_that_keeps_lock() {
-        let exit = CommandExit { request: Some(StopRequest::Interrupted(2)), ..exit_with(1 << 8) };
-        assert_eq!(classify(exit), Some((WorkResult::Stopped, true)));
     }
 }

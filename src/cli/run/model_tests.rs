@@ -537,12 +537,12 @@ impl World {
             "the result contradicts the exit code",
         )?;
 
-        // Only a request to stop may free the lock of failed work. Ctrl-C is one if it was fatal.
+        // Only a request to stop may free the lock of failed work. Ctrl-C is none.
         let is_requested = self.has(Fact::Cancellation)
             || self.has(Fact::Waiter)
             || (self.has(Fact::UnknownSender) && code == 0);
         let is_freed = failure.is_some_and(|failure| !failure.keeps_lock);
-        ensure(!is_freed || is_requested || code == 128 + INT, "a failure does not keep the lock")?;
+        ensure(!is_freed || is_requested, "a failure does not keep the lock")?;
         self.check_signals()
     }
 
