@@ -17,7 +17,7 @@ use crate::cli::run::state_machine::{Action, Event, Route};
 use crate::cli::run::witness::Sender;
 
 /// Interval for polling a tree whose exit is not reported by SIGCHLD.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Executor {
     pub(super) tree: ProcessTree,

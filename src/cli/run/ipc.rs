@@ -66,9 +66,9 @@ impl IpcChannel {
         Ok(Self { lines: BufReader::new(reader).lines(), writer })
     }
 
-    /// Sends a message. Errors are ignored, because [`IpcChannel::next`] detects a closed socket.
-    pub(super) async fn send(&mut self, message: &impl Serialize) {
-        let _ = self.writer.write_all(format!("{}\n", json!(message)).as_bytes()).await;
+    /// Sends a message. Returns false if the socket is closed, which [`IpcChannel::next`] shows too.
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> bool {
+        self.writer.write_all(format!("{}\n", json!(message)).as_bytes()).await.is_ok()
     }
 
     /// Receives the next message. Returns `None` if the other process has exited. An unreadable
@@ -102,10 +102,10 @@ impl HelperProcess {
         Ok(Self { pid: Pid::from_child(&command.spawn()?), channel: IpcChannel::new(own_end)? })
     }
 
-    pub(super) async fn send(&mut self, message: &impl Serialize) {
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> bool {
         // The helper may have been suspended together with the command.
         let _ = kill_process(self.pid, Signal::CONT);
-        self.channel.send(message).await;
+        self.channel.send(message).await
     }
 
     /// Receives the next message. Returns `None` if the helper has exited.

@@ -404,8 +404,7 @@ impl World {
             self.supervisor_state = reported;
         } else if self.watchdog_state.is_none() && !self.has_taken_over {
             self.has_taken_over = true;
-            let event = self.process_event(&state).filter(|event| *event != Event::Timer);
-            self.dispatch(event.unwrap_or(Event::WatchdogDied));
+            self.dispatch(Event::WatchdogDied);
         } else if state.awaits_confirmation() {
             if !self.has_taken_over && self.to_watchdog.contains(&Event::ExitConfirmed) {
                 return false;

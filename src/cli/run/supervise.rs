@@ -8,16 +8,14 @@ use std::time::Duration;
 use oarlock_client::{LockGuard, Loss, Trust, since_boot};
 use oarlock_platform::platform;
 use rustix::process::{Pid, Signal, getpid};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::cli::CliError;
-use crate::cli::run::executor::{Executor, POLL_INTERVAL};
+use crate::cli::run::executor::Executor;
 use crate::cli::run::ipc::{Start, WatchdogReport};
 use crate::cli::run::process_tree::ProcessTree;
 use crate::cli::run::setup::{RunSetup, is_hang_up};
-use crate::cli::run::state_machine::{
-    Action, CommandExit, Deadlines, Event, ExitCause, Route, RunState,
-};
+use crate::cli::run::state_machine::{CommandExit, Deadlines, Event, ExitCause, Route, RunState};
 use crate::cli::run::terminal::{BRIEF_WAIT, CommandGroup, JobControl, process_group};
 use crate::cli::run::witness::{group_senders, take_senders};
 use crate::cli::run::{LOST, OnLost, RunArgs, log_line};
@@ -69,41 +67,30 @@ impl<'a> Supervisor<'a> {
         let too_long_at = args.at_most.map(|at_most| since_boot().saturating_add(at_most));
         let state = RunState::new(stop_before, deadlines, too_long_at);
         let (command, placement) = (args.command.clone(), setup.placement);
-        setup.watchdog.send(&Start { command, variables, placement, state }).await;
+        if !setup.watchdog.send(&Start { command, variables, placement, state }).await {
+            return Err(CliError::node("the watchdog process was killed; the command did not run"));
+        }
 
         let report = setup.watchdog.next().await;
-        let command_pid = match report {
-            Some(WatchdogReport::Started(pid)) => Pid::from_raw(pid),
-            Some(_) | None => None,
-        };
         let watchdog = setup.watchdog.pid;
-        let group = CommandGroup::of(placement, watchdog, command_pid.unwrap_or(watchdog));
+        let command_pid = match report {
+            Some(WatchdogReport::Started(pid)) => Pid::from_raw(pid).unwrap_or(watchdog),
+            // A watchdog that has died may have started the command, and stands in for it.
+            Some(_) | None => watchdog,
+        };
+        let group = CommandGroup::of(placement, watchdog, command_pid);
         let job_control = group.job_control(getpid());
-        let tree = ProcessTree::below(getpid(), group).excluding(&setup.earlier_processes);
-        if let Some(command_pid) = command_pid {
-            let executor = Executor::new(tree, command_pid);
-            return Ok(Self {
-                args,
-                setup,
-                stop_before,
-                job_control,
-                state,
-                executor,
-                has_watchdog: true,
-            });
-        }
-
-        if let Some(job_control) = job_control {
-            job_control.return_terminal();
-        }
         if let Some(WatchdogReport::NotStarted(exit_code, message)) = report {
+            if let Some(job_control) = job_control {
+                job_control.return_terminal();
+            }
+            setup.check_interrupted().await?;
             return Err(CliError::exit(exit_code, message));
         }
-        kill_orphans(&mut setup, tree).await;
-        setup.check_interrupted().await?;
-        Err(CliError::node(
-            "the watchdog process was killed; the command was stopped or did not start",
-        ))
+
+        let tree = ProcessTree::below(getpid(), group).excluding(&setup.earlier_processes);
+        let executor = Executor::new(tree, command_pid);
+        Ok(Self { args, setup, stop_before, job_control, state, executor, has_watchdog: true })
     }
 
     /// Waits until the command has exited and, if it was cut off, its descendants too. Losing
@@ -195,42 +182,34 @@ impl<'a> Supervisor<'a> {
                 }
             }
             Some(WatchdogReport::Started(_) | WatchdogReport::NotStarted(..)) => {}
+            // This process continues from the last state that the watchdog has reported.
             None => {
-                // A SIGKILL to the process group kills both the watchdog and the command, so the
-                // command may be exiting already.
-                let exit = self.executor.next_event(&mut self.setup.children, None);
-                let event = timeout(BRIEF_WAIT, exit).await.unwrap_or(Event::WatchdogDied);
-                self.step_without_watchdog(event).await;
+                self.has_watchdog = false;
+                // The witness would count as a part of the tree.
+                self.setup.witness = None;
+                // This process may have unrelated children, so their end is not that of the tree.
+                self.executor.is_polling = true;
+                self.step(Event::WatchdogDied);
             }
         }
     }
 
-    /// Handles a timer, or an exit. Exits are seen here only if the watchdog is gone.
-    async fn on_process_event(&mut self, event: Event) {
-        if event != Event::Timer || !self.has_watchdog {
-            return self.step_without_watchdog(event).await;
-        }
-
-        // The watchdog has the same timer, but may be suspended. Any message resumes it.
-        self.setup.watchdog.send(&event).await;
+    async fn await_report(&mut self) {
         let report = self.setup.watchdog.next().await;
         self.on_report(report).await;
     }
 
-    /// Applies an event of the processes. The first one makes this process continue from the last
-    /// state of the dead watchdog.
-    async fn step_without_watchdog(&mut self, event: Event) {
-        if self.has_watchdog {
-            while let Some(report) = self.setup.watchdog.next().await {
-                if let WatchdogReport::State(state) = report {
-                    self.state = state;
-                }
-            }
-            self.has_watchdog = false;
-            // The witness would count as a part of the tree.
-            self.setup.witness = None;
-            // This process may have unrelated children, so their end is not that of the tree.
-            self.executor.is_polling = true;
+    /// Handles a timer, or an exit.
+    async fn on_process_event(&mut self, event: Event) {
+        // The watchdog has the same timer, but may be suspended. Any message resumes it.
+        if event == Event::Timer && self.has_watchdog {
+            self.dispatch(event).await;
+            return self.await_report().await;
+        }
+
+        // Exits are seen here only if the watchdog is gone, and its last reports precede them.
+        while self.has_watchdog {
+            self.await_report().await;
         }
         self.step(event);
     }
@@ -271,8 +250,7 @@ impl<'a> Supervisor<'a> {
         self.dispatch(Event::ExitConfirmed).await;
 
         while self.state.awaits_confirmation() && self.has_watchdog {
-            let report = self.setup.watchdog.next().await;
-            self.on_report(report).await;
+            self.await_report().await;
         }
     }
 
@@ -290,20 +268,6 @@ impl<'a> Supervisor<'a> {
         let kill_at = deadlines(lock.trust(), self.stop_before).map(|deadlines| deadlines.kill_at);
         self.dispatch(Event::Lost(kill_at.unwrap_or_default())).await;
     }
-}
-
-/// Handles a watchdog that has died before its first report. It may have started the command, which
-/// must be dead before the caller releases the lock.
-async fn kill_orphans(setup: &mut RunSetup, tree: ProcessTree) {
-    let mut executor = Executor::new(tree, setup.watchdog.pid);
-    let kill_all = async {
-        while !executor.tree.is_empty() {
-            executor.perform(Action::KillTree);
-            sleep(POLL_INTERVAL).await;
-        }
-        executor.perform(Action::WarnOfDaemons);
-    };
-    setup.children.reap_during(kill_all).await;
 }
 
 /// Reports the loss of the lock if the watchdog stopped the command before this process detected

@@ -24,6 +24,7 @@ use crate::cli::run::executor::Executor;
 use crate::cli::run::ipc::{IpcChannel, Start, WatchdogReport, connect_to_supervisor};
 use crate::cli::run::process_tree::{ProcessTree, WATCHDOG_NAME};
 use crate::cli::run::program;
+use crate::cli::run::setup::interrupted_error;
 use crate::cli::run::state_machine::{Event, Route, RunState};
 use crate::cli::run::terminal::{CommandGroup, JobControl, Placement, SUSPENDING_SIGNALS};
 use crate::cli::run::witness::SenderLog;
@@ -58,16 +59,8 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
 
     // `oarlock run` closes the channel if it does not get its locks.
     let Some(start) = supervisor.next::<Start>().await else { return Ok(()) };
-    let is_shared = start.placement == Placement::Shared;
 
-    // The command would miss a signal that its group has already received.
-    while let Some(signal) = group_signals.pending().await {
-        if is_shared && matches!(signal, Signal::INT | Signal::QUIT | Signal::TERM) {
-            return Ok(());
-        }
-    }
-
-    let (command_pid, group) = match start_command(&start, stdin) {
+    let (command_pid, group) = match start_command(&start, stdin, &mut group_signals).await {
         Ok(started) => started,
         Err(error) => {
             supervisor.send(&WatchdogReport::NotStarted(error.exit_code, error.message)).await;
@@ -85,7 +78,19 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
 }
 
 /// Starts the command in its process group, and moves the watchdog to its own place.
-fn start_command(start: &Start, stdin: OwnedFd) -> Result<(Pid, CommandGroup), CliError> {
+async fn start_command(
+    start: &Start,
+    stdin: OwnedFd,
+    group_signals: &mut Signals,
+) -> Result<(Pid, CommandGroup), CliError> {
+    // The command would miss a signal that its group has already received.
+    while let Some(signal) = group_signals.pending().await {
+        let is_stop = matches!(signal, Signal::INT | Signal::QUIT | Signal::TERM);
+        if is_stop && start.placement == Placement::Shared {
+            return Err(interrupted_error(signal));
+        }
+    }
+
     let spawn = |group| program::spawn(&start.command, &start.variables, stdin, group);
     let lend_terminal = |group| job_control_of(group).inspect(JobControl::lend_terminal);
 
