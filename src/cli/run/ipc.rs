@@ -13,12 +13,13 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use oarlock_platform::{ProcessHandle, platform};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -84,6 +85,8 @@ impl IpcChannel {
 pub(super) struct HelperProcess {
     channel: IpcChannel,
     pub(super) pid: Pid,
+    /// Unlike `pid`, this cannot refer to another process after the helper was killed.
+    handle: Option<ProcessHandle>,
 }
 
 impl HelperProcess {
@@ -99,12 +102,17 @@ impl HelperProcess {
         if !shares_group {
             command.process_group(0);
         }
-        Ok(Self { pid: Pid::from_child(&command.spawn()?), channel: IpcChannel::new(own_end)? })
+        let pid = Pid::from_child(&command.spawn()?);
+        Ok(Self {
+            channel: IpcChannel::new(own_end)?,
+            pid,
+            handle: platform().open_process(pid, None),
+        })
     }
 
     pub(super) async fn send(&mut self, message: &impl Serialize) -> bool {
         // The helper may have been suspended together with the command.
-        let _ = kill_process(self.pid, Signal::CONT);
+        let _ = self.handle.as_ref().map(|handle| handle.send(Signal::CONT));
         self.channel.send(message).await
     }
 
