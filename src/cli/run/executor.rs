@@ -89,9 +89,7 @@ impl Executor {
                     foreign = self.tree.names();
                 }
             }
-            Action::SignalTree(signal) => foreign = self.tree.signal(named(signal)),
-            Action::SignalOtherGroups(signal) => foreign = self.tree.signal_others(named(signal)),
-            Action::SignalLeftovers(signal) => foreign = self.tree.signal_remaining(named(signal)),
+            Action::SignalTree(signal, groups) => foreign = self.tree.signal(named(signal), groups),
             Action::KillTree => foreign = self.tree.kill(),
             Action::Log(message) => log_line(message),
             Action::WarnOfLeftovers => self.warn_of_leftovers(),

@@ -458,8 +458,8 @@ async fn conclude(
     // `--give-way` does not, because any other client could otherwise shorten it just by queuing.
     let is_kept = failure.as_ref().is_some_and(|failure| failure.keeps_lock);
     let gave_way = exit.request == Some(StopRequest::GaveWay);
-    let is_interrupted = exit.cause == ExitCause::ByItself && exit.request.is_some() && !gave_way;
-    let at_least = if is_kept || is_interrupted { None } else { args.at_least };
+    let is_told_to_exit = exit.cause == ExitCause::ByItself && exit.request.is_some() && !gave_way;
+    let at_least = if is_kept || is_told_to_exit { None } else { args.at_least };
     let keep_until = acquired_at.saturating_add(at_least.unwrap_or_default());
 
     let terminal = terminal.as_ref();

@@ -13,7 +13,9 @@ use rustix::process::Signal;
 
 use crate::cli::run::failure::Failure;
 use crate::cli::run::finish::status_of;
-use crate::cli::run::state_machine::{Action, CommandExit, Deadlines, Event, Route, RunState};
+use crate::cli::run::state_machine::{
+    Action, CommandExit, Deadlines, Event, Groups, Route, RunState,
+};
 use crate::cli::run::{LOST, TOO_LONG};
 
 const SEEDS: u64 = 20_000;
@@ -455,9 +457,13 @@ impl World {
             for (index, process) in self.processes.iter_mut().enumerate() {
                 let (signal, is_target) = match action {
                     Action::SignalCommand(signal) => (signal, index == 0),
-                    Action::SignalTree(signal) => (signal, true),
-                    Action::SignalOtherGroups(signal) => (signal, !process.is_in_command_group),
-                    Action::SignalLeftovers(signal) => (signal, !process.is_signalled),
+                    Action::SignalTree(signal, Groups::All) => (signal, true),
+                    Action::SignalTree(signal, Groups::Others) => {
+                        (signal, !process.is_in_command_group)
+                    }
+                    Action::SignalTree(signal, Groups::Remaining) => {
+                        (signal, !process.is_signalled)
+                    }
                     Action::KillTree => (KILL, true),
                     Action::Log(_) | Action::WarnOfLeftovers | Action::WarnOfDaemons => continue,
                 };

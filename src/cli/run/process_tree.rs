@@ -20,6 +20,7 @@ use rustix::process::{
     test_kill_process_group, waitid,
 };
 
+use crate::cli::run::state_machine::Groups;
 use crate::cli::run::terminal::{CommandGroup, SIGNAL_FORWARDER};
 
 /// The process name of the watchdog. It differs from the binary's name, so that the watchdog
@@ -222,25 +223,18 @@ impl ProcessTree {
         self.members(&processes).iter().all(|member| member.is_dead)
     }
 
-    /// Sends a signal to all descendants.
-    pub(super) fn signal(&mut self, signal: Signal) -> ForeignProcesses {
-        self.signalled_groups.clear();
-        self.forwarded_groups.clear();
-        self.signal_remaining(signal)
-    }
+    /// Sends a signal to the descendants in `groups`. A process that is started in response to a
+    /// signal, for example to clean up, is in an already signalled group, so `Remaining` spares it.
+    /// Returns the live processes that cannot be signalled because they belong to another user.
+    pub(super) fn signal(&mut self, signal: Signal, groups: Groups) -> ForeignProcesses {
+        if groups != Groups::Remaining {
+            self.signalled_groups.clear();
+            self.forwarded_groups.clear();
+        }
+        if groups == Groups::Others {
+            self.signalled_groups.insert(self.command_group.id());
+        }
 
-    /// Like [`Self::signal`], after the command's group has received the signal from elsewhere.
-    pub(super) fn signal_others(&mut self, signal: Signal) -> ForeignProcesses {
-        self.signalled_groups = BTreeSet::from([self.command_group.id()]);
-        self.forwarded_groups.clear();
-        self.signal_remaining(signal)
-    }
-
-    /// Sends a signal to the process groups that have received none since the start of the last
-    /// call to `signal`. A process that is started in response to a signal, for example to clean
-    /// up, is in an already signalled group and is spared. Returns the live processes that cannot
-    /// be signalled because they belong to another user.
-    pub(super) fn signal_remaining(&mut self, signal: Signal) -> ForeignProcesses {
         // In a shared group, the members are signalled one by one. They are stopped meanwhile, so
         // that none can fork a child that the signal would miss.
         let mut stopped = Vec::new();

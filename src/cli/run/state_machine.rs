@@ -158,16 +158,22 @@ pub(super) enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     SignalCommand(i32),
-    SignalTree(i32),
-    /// Signal the tree except for the command's process group, which already has the signal.
-    SignalOtherGroups(i32),
-    /// Signal the process groups that the latest signal has not reached.
-    SignalLeftovers(i32),
+    SignalTree(i32, Groups),
     KillTree,
     Log(&'static str),
     WarnOfLeftovers,
     /// Warn that daemons may have survived, if the system cannot find them.
     WarnOfDaemons,
+}
+
+/// The process groups of the tree that get a signal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Groups {
+    All,
+    /// All except the command's group, which already has the signal.
+    Others,
+    /// Those that the latest signal has not reached.
+    Remaining,
 }
 
 impl RunState {
@@ -291,10 +297,8 @@ impl RunState {
     fn request_stop(&mut self, request: StopRequest, signal: i32, route: Route) -> Vec<Action> {
         self.request = self.request.max(Some(request));
         self.stop_signal = Some(signal);
-        if route == Route::Direct {
-            return vec![Action::SignalTree(signal)];
-        }
-        vec![Action::SignalOtherGroups(signal)]
+        let groups = if route == Route::Direct { Groups::All } else { Groups::Others };
+        vec![Action::SignalTree(signal, groups)]
     }
 
     /// Sends SIGTERM unless that was done before, and schedules SIGKILL no later than `kill_at` and
@@ -307,7 +311,7 @@ impl RunState {
             Lease::Unenforced => {}
         }
         self.stop_signal = Some(SIGTERM);
-        vec![Action::SignalTree(SIGTERM)]
+        vec![Action::SignalTree(SIGTERM, Groups::All)]
     }
 
     fn schedule_kill(&mut self, kill_at: Duration) {
@@ -384,10 +388,11 @@ impl RunState {
         // The leftovers get the signal that terminated the command, unless it was one of a crash.
         let fatal_signal = exit_status.signal().filter(|signal| is_termination_number(*signal));
         let signal = fatal_signal.or(self.stop_signal).unwrap_or(SIGTERM);
-        if is_interrupted && self.stop_signal.is_none() {
-            return vec![Action::SignalOtherGroups(signal)];
-        }
-        vec![Action::SignalLeftovers(signal)]
+
+        // After Ctrl-C, the command's group may still be cleaning up, which a second signal would abort.
+        let has_got_key = is_interrupted && self.stop_signal.is_none();
+        let groups = if has_got_key { Groups::Others } else { Groups::Remaining };
+        vec![Action::SignalTree(signal, groups)]
     }
 
     fn on_empty_tree(&mut self) -> Vec<Action> {

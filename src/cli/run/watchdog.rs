@@ -31,7 +31,7 @@ use crate::cli::run::witness::SenderLog;
 use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
 /// The highest number of a standard signal.
-const SIGNAL_MAX: i32 = 31;
+const STANDARD_SIGNAL_MAX: i32 = 31;
 
 /// The watchdog while the command runs.
 struct Watchdog {
@@ -195,7 +195,7 @@ impl Watchdog {
 /// Signals that are already ignored stay ignored, and the command inherits that.
 fn survive_signals() {
     let ignored = platform().ignored_signals();
-    for number in (1..=SIGNAL_MAX).filter(|number| !ignored.contains(*number)) {
+    for number in (1..=STANDARD_SIGNAL_MAX).filter(|number| !ignored.contains(*number)) {
         // The handler stays installed after the stream is dropped. Some signals cannot be handled,
         // so errors are ignored.
         drop(signal(SignalKind::from_raw(number)));
