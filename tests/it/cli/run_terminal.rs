@@ -124,8 +124,9 @@ fn compare_with(flock: &str, wrappers: &[&str], name: &str, dialogue: Dialogue<'
                 || *word == "Stopped"
                 || word.starts_with('<') && word.ends_with('>')
         };
-        let words = screen[..terminal.seen].split_whitespace().filter(is_compared);
-        words.map(str::to_owned).collect::<Vec<_>>()
+        // The shell starts a new line after the echo of Ctrl-C only if the key has killed the job.
+        let shown = screen[..terminal.seen].replace("^C", " ");
+        shown.split_whitespace().filter(is_compared).map(str::to_owned).collect::<Vec<_>>()
     };
 
     let expected = converse(&format!("{flock}outer"), &format!("{flock}inner"));
