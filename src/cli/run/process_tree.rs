@@ -64,6 +64,8 @@ pub(super) struct ProcessTree {
     excluded: BTreeSet<i32>,
     /// Whether the root had children before the command, including those that no scan shows.
     had_children: bool,
+    /// The watchdog of this run, if the root is `oarlock run`, which acts only after its death.
+    own_watchdog: Option<Pid>,
     /// Process groups that have received the most recent signal.
     signalled_groups: BTreeSet<i32>,
     /// Process groups whose leader has received the most recent signal and forwards it. If that
@@ -79,6 +81,7 @@ impl ProcessTree {
             tracked: MemberIds::new(),
             excluded: BTreeSet::new(),
             had_children: false,
+            own_watchdog: None,
             signalled_groups: BTreeSet::new(),
             forwarded_groups: BTreeSet::new(),
         }
@@ -90,6 +93,12 @@ impl ProcessTree {
         let children = earlier.listed.iter().filter(|process| process.parent == root);
         let excluded = children.map(Process::id).collect();
         Self { excluded, had_children: earlier.has_children, ..self }
+    }
+
+    /// Lets signals reach the processes below `watchdog`. It can still be their parent, and appear
+    /// to be alive, for a moment after it was killed.
+    pub(super) fn replacing(self, watchdog: Pid) -> Self {
+        Self { own_watchdog: Some(watchdog), ..self }
     }
 
     /// Records the current members, so that they remain members if their parents exit. Does nothing
@@ -272,7 +281,7 @@ impl ProcessTree {
         }
 
         let mut foreign = ForeignProcesses::new();
-        for member in self.members_except(processes, is_helper) {
+        for member in self.members_except(processes, |process| self.is_nested_helper(process)) {
             let result = self.signal_member(member, signal, processes, &member_pids);
 
             // macOS also denies a signal to a group whose members have all just exited, so the
@@ -359,8 +368,8 @@ impl ProcessTree {
         // command that forks endlessly.
         for _ in 0..ROUNDS_MAX {
             let processes = self.scan();
-            let mut new_members =
-                self.members_except(&processes, |process| group.is_some() && is_helper(process));
+            let is_skipped = |process: &Process| group.is_some() && self.is_nested_helper(process);
+            let mut new_members = self.members_except(&processes, is_skipped);
             new_members.retain(|member| group.is_none_or(|group| member.group == group));
             new_members.retain(|member| seen.insert(member_id(member)));
 
@@ -379,12 +388,14 @@ impl ProcessTree {
         }
         stopped
     }
-}
 
-/// Whether a process is a helper of a nested `oarlock run`. That run forwards a signal itself, so the
-/// subtree of its watchdog would get the signal twice, and its witness would suppress the forwarding.
-fn is_helper(process: &Process) -> bool {
-    [WATCHDOG_NAME, WITNESS_NAME].contains(&process.name.as_str())
+    /// Whether a process is a helper of a nested `oarlock run`. That run forwards a signal itself, so
+    /// the subtree of its watchdog would get the signal twice, and its witness would suppress the
+    /// forwarding.
+    fn is_nested_helper(&self, process: &Process) -> bool {
+        self.own_watchdog != Some(process.pid)
+            && [WATCHDOG_NAME, WITNESS_NAME].contains(&process.name.as_str())
+    }
 }
 
 /// Whether a scan shows all processes.
@@ -475,6 +486,17 @@ mod tests {
         let all = table(&[(2, 4, 2), (3, ROOT, 3), (4, 3, 3), (5, 9, 5), (6, ROOT, 6), (7, 6, 6)]);
         let earlier = EarlierProcesses { listed: earlier, has_children: true };
         assert_eq!(member_ids(&tree().excluding(&earlier), &all), [3, 4, 2]);
+    }
+
+    #[test]
+    fn signal_skips_only_watchdog_of_nested_run() {
+        let mut all = table(&[(20, ROOT, 20), (21, 20, 20), (22, 21, 22), (23, 22, 22)]);
+        all[0].name = WATCHDOG_NAME.to_owned();
+        all[2].name = WATCHDOG_NAME.to_owned();
+
+        let tree = tree().replacing(all[0].pid);
+        let reached = tree.members_except(&all, |process| tree.is_nested_helper(process));
+        assert_eq!(reached.into_iter().map(Process::id).collect::<Vec<_>>(), [20, 21]);
     }
 
     #[test]

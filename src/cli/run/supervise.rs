@@ -89,7 +89,7 @@ impl<'a> Supervisor<'a> {
         }
 
         let tree = ProcessTree::below(getpid(), group).excluding(&setup.earlier_processes);
-        let executor = Executor::new(tree, command_pid);
+        let executor = Executor::new(tree.replacing(watchdog), command_pid);
         Ok(Self { args, setup, stop_before, job_control, state, executor, has_watchdog: true })
     }
 
