@@ -39,7 +39,8 @@ struct Watchdog {
     supervisor: IpcChannel,
     children: Children,
     group_signals: Signals,
-    key_senders: SenderLog,
+    /// Exists only with [`Placement::Leader`].
+    key_senders: Option<SenderLog>,
     job_control: Option<JobControl>,
     executor: Executor,
 }
@@ -69,6 +70,7 @@ pub(in crate::cli) async fn run_watchdog() -> io::Result<()> {
     };
     supervisor.send(&WatchdogReport::Started(command_pid.as_raw_pid())).await;
 
+    let key_senders = (start.placement == Placement::Leader).then_some(key_senders);
     let job_control = job_control_of(group);
     let executor = Executor::new(ProcessTree::below(getpid(), group), command_pid);
     let watchdog =
@@ -174,10 +176,15 @@ impl Watchdog {
     /// Reports a signal that the command's whole group has received. The command's status does not
     /// show it if the command handles the signal, as `su` and `terraform` do.
     async fn on_group_signal(&mut self, signal: Signal) {
+        // `timeout -s INT` signals the group that it leads, which is no key. Elsewhere the sender is
+        // irrelevant, because a nested run passes a key on with a signal of its own.
+        let senders = self.key_senders.as_mut().map(|log| log.take(signal.as_raw()));
+        let route = senders.map(|senders| self.executor.route_from(senders));
+
         // The keyboard signals only the foreground group. On macOS, the sender of a key can be the
-        // terminal emulator. A key that a nested run passes on counts as the command's own signal.
-        let route = self.executor.route_from(self.key_senders.take(signal.as_raw()));
-        let is_key = matches!(route, Route::Terminal | Route::Group)
+        // terminal emulator.
+        let is_key = matches!(signal, Signal::INT | Signal::QUIT)
+            && matches!(route, None | Some(Route::Terminal | Route::Group))
             && self.job_control.as_ref().is_some_and(JobControl::command_has_terminal);
 
         if is_key || signal == Signal::HUP {

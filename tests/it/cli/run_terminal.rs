@@ -178,6 +178,12 @@ fn ctrl_c_works_as_under_flock() {
             ("\x03", "<130> "),
             ("bash -c '$L $M sh -c \"echo ask$?; exec sleep 120\"; echo got:next'\n", "ask0"),
             ("\x03", "<130> "),
+            // After a prompt, a separate process group is alone in getting the key.
+            (
+                "bash -c '$L $M sh -c \"read a; echo ask$?; exec sleep 120\"; echo got:next'\nyes\n",
+                "ask0",
+            ),
+            ("\x03", "<130> "),
         ],
     );
 }
@@ -464,18 +470,14 @@ fn timeout_as_command_works_as_at_prompt() {
 }
 
 #[test]
-fn sigint_from_command_is_no_key() {
+fn sigint_from_timeout_is_no_key() {
     let cluster = Cluster::shared();
-    let commands =
-        [("timeout -s INT 0.1 sleep 120", 124), ("sh -c 'trap : INT; kill -INT 0; exit 3'", 3)];
     for (index, wrapper) in WRAPPERS.iter().enumerate() {
-        for (case, (command, code)) in commands.iter().enumerate() {
-            let lock = format!("terminal/no-key-{index}-{case}");
-            let mut terminal = Terminal::with_shell(&cluster);
-            terminal.press(&format!("{wrapper} {lock} -- {command}\n"));
-            terminal.expect(&format!("<{code}> "));
-            assert_eq!(result_of(&cluster, &lock), "failed", "{wrapper} {command}");
-        }
+        let lock = format!("terminal/no-key-{index}");
+        let mut terminal = Terminal::with_shell(&cluster);
+        terminal.press(&format!("{wrapper} {lock} -- timeout -s INT 0.1 sleep 120\n"));
+        terminal.expect("<124> ");
+        assert_eq!(result_of(&cluster, &lock), "failed", "{wrapper}");
     }
 }
 
