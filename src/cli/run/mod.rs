@@ -359,7 +359,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
 
     // Prepare first, so that no lock is acquired for a command that cannot be run or supervised.
     program::check(&args.command)?;
-    let mut setup = RunSetup::new(&args.command)?;
+    let mut setup = RunSetup::new(&args.command, args.on_failure.keeps_lock())?;
 
     let client = globals.client().bound_to_cluster();
     let mut context = AcquireContext {

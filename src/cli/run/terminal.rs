@@ -6,7 +6,8 @@
 //!
 //! That group also contains other programs, so it can never be signalled as a whole. Where the
 //! command's descendants cannot all be found one by one, the command needs a separate group, and
-//! [`JobControl`] connects that group to the shell's job.
+//! [`JobControl`] connects that group to the shell's job. The same applies to `--on-failure keep`:
+//! `oarlock run` must survive the command's `kill -9 0` to keep the lock.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -48,11 +49,7 @@ pub(super) enum Placement {
 }
 
 impl Placement {
-    pub(super) fn choose(
-        command: &[OsString],
-        has_terminal: bool,
-        can_find_descendants: bool,
-    ) -> Self {
+    pub(super) fn choose(command: &[OsString], has_terminal: bool, may_share_group: bool) -> Self {
         // A separate group must not take the terminal from the other processes of the job: from a
         // caller such as `make -j`, which then leads the job, or from a pager in the pipeline.
         let output_type = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
@@ -66,7 +63,7 @@ impl Placement {
         let has_options = command.get(1).is_some_and(|first| first.as_bytes().starts_with(b"-"));
         if may_take_terminal && leaves_group && !has_options {
             Self::Leader
-        } else if has_terminal && can_find_descendants {
+        } else if has_terminal && may_share_group {
             Self::Shared
         } else if may_take_terminal && !leaves_group {
             Self::Foreground

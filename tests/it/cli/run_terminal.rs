@@ -427,23 +427,39 @@ fn signal_from_command_to_its_group_is_no_cancellation() {
     // The sender is the command, a descendant that lives on, or one that exits immediately.
     let lasting = "sh -c 'trap \"\" TERM; kill 0; echo > sent; while [ -e sent ]; do sleep 0.05; done' &\n\
          until [ -e sent ]; do sleep 0.05; done";
-    for (case, script, code) in [
-        ("success", "kill 0", 0),
-        ("failure", "kill 0", 3),
-        ("fatal", "trap - TERM; kill 0", 143),
-        ("lasting", lasting, 0),
-        ("brief", "sh -c 'kill 0'", 3),
+    for (case, script, code, result) in [
+        ("success", "kill 0", 0, "success"),
+        ("failure", "kill 0", 3, "failed"),
+        ("fatal", "trap - TERM; kill 0", 143, "stopped"),
+        ("lasting", lasting, 0, "success"),
     ] {
         let lock = format!("terminal/own-{case}");
         let mut terminal = Terminal::with_shell(&cluster);
-        let wrapper = format!("$OARLOCK run {lock} --on-failure keep --");
+        let wrapper = format!("$OARLOCK run {lock} --");
         terminal.start_job(&wrapper, &format!("trap : TERM\n{script}\nexit {code}"));
         terminal.expect(&format!("<{code}> "));
+        assert_eq!(result_of(&cluster, &lock), result, "{case}");
+    }
+}
 
-        if code == 0 {
-            assert_eq!(result_of(&cluster, &lock), "success", "{case}");
-        } else {
-            assert!(terminal.read("screen").contains("stays locked"), "{case}");
+#[test]
+fn failure_after_prompt_keeps_lock_despite_signal_to_group() {
+    let cluster = Cluster::shared();
+    for (index, caller) in ["", "timeout 600"].iter().enumerate() {
+        for (case, ending) in [("term", "kill 0"), ("kill", "kill -KILL 0"), ("key", IDLE)] {
+            let lock = format!("terminal/kept-{case}-{index}");
+            let mut terminal = Terminal::with_shell(&cluster);
+            terminal.start_job(
+                &format!("{caller} $OARLOCK run {lock} --on-failure keep --"),
+                &format!("trap 'exit 3' INT TERM; read a; echo got:$a; {ending}"),
+            );
+            terminal.press("yes\n");
+            terminal.expect("got:yes");
+            if case == "key" {
+                terminal.press("\x03");
+            }
+            terminal.expect("stays locked");
+            assert!(is_held(&cluster, &lock), "{lock}");
         }
     }
 }
