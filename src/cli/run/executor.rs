@@ -63,9 +63,11 @@ impl Executor {
         }
     }
 
-    /// Returns the route of a signal that `senders` have sent to the command's process group.
-    pub(super) fn route_from(&mut self, senders: Vec<Sender>) -> Route {
-        let routes = senders.into_iter().map(|sender| match sender {
+    /// Returns the route of a signal that `senders` have sent to the command's process group. The
+    /// first sender decides, because a later one may only have repeated the signal.
+    pub(super) fn route_from(&mut self, senders: &[Sender]) -> Route {
+        let Some(&sender) = senders.first() else { return Route::Direct };
+        match sender {
             None => Route::Terminal,
             Some(0) => Route::Group,
             // The command may have exited by now, as after `trap 'kill 0' EXIT`.
@@ -75,8 +77,7 @@ impl Executor {
                 Some(false) => Route::Group,
                 None => Route::Unknown,
             },
-        });
-        routes.max().unwrap_or(Route::Direct)
+        }
     }
 
     pub(super) fn perform(&mut self, action: Action) {

@@ -86,10 +86,6 @@ impl Failure {
             (_, Some(StopRequest::WatchdogKilled), _) => {
                 "the watchdog of the command was killed".to_owned()
             }
-            // Only a certain cancellation may release the lock of a command that has failed.
-            (_, Some(StopRequest::Signalled), _) if exit.status.success() => {
-                return Some(Self::stopped("the command was told to terminate"));
-            }
             (_, _, Some(signal)) => format!("the command was killed by signal {signal}"),
             _ if code == 0 => return None,
             // Ctrl-C is no cancellation: the command may continue, as `psql` does, and fail later.
@@ -294,7 +290,6 @@ mod tests {
             (ExitCause::Lost, None, true),
             (ExitCause::Lost, Some(StopRequest::Canceled), false),
             (ExitCause::ByItself, Some(StopRequest::WatchdogKilled), true),
-            (ExitCause::ByItself, Some(StopRequest::Signalled), false),
             (ExitCause::ByItself, Some(StopRequest::Canceled), false),
             (ExitCause::ByItself, Some(StopRequest::GaveWay), false),
         ] {

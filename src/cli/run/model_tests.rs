@@ -26,6 +26,8 @@ const STOP_BEFORE: u32 = 6;
 const KILL_BEFORE: u32 = 1;
 /// Faults occur, and a command without `--at-most` exits, before this time.
 const QUIET_AT: u32 = 40;
+/// A cancellation within this time of the same signal to the group may count as its repetition.
+const REPEAT_WINDOW: u32 = 2;
 /// The longest wait for leftover processes.
 const LEFTOVER_TIMEOUT: u32 = 60;
 
@@ -86,10 +88,13 @@ enum Health {
 /// Something that has happened from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fact {
+    /// A key, or a signal to the group that leaves the decision to the command like a key.
     Key,
     Cancellation,
-    /// A termination signal that may have come from the command itself.
-    UnknownSender,
+    /// A cancellation that cannot be told from a repetition.
+    AmbiguousCancellation,
+    /// A caller such as `timeout` has repeated a signal that its group has got.
+    Repetition,
     Waiter,
     /// The lock was lost, or its renewal was overdue.
     Loss,
@@ -106,6 +111,8 @@ struct World {
     facts: Vec<(Fact, bool)>,
     /// The signals that users have sent.
     sent: Vec<i32>,
+    /// The signals to the group that were no cancellation, with their times.
+    group_signals: Vec<(i32, u32)>,
     ending: Option<String>,
 
     /// The command and its descendants. The command is the first.
@@ -126,6 +133,7 @@ struct World {
     is_revoked: bool,
 
     supervisor: Health,
+    was_suspended: bool,
     supervisor_state: RunState,
     /// The signals and changes of the lock that `oarlock run` has not handled yet.
     inbox: VecDeque<Event>,
@@ -212,6 +220,7 @@ impl World {
             now: 0,
             facts: Vec::new(),
             sent: Vec::new(),
+            group_signals: Vec::new(),
             ending: None,
             processes,
             has_cut_off: false,
@@ -223,6 +232,7 @@ impl World {
             can_renew: true,
             is_revoked: false,
             supervisor: Health::Running,
+            was_suspended: false,
             supervisor_state: state,
             inbox: VecDeque::new(),
             has_taken_over: false,
@@ -307,10 +317,11 @@ impl World {
         let route = pick(&mut self.rng, &[Route::Direct, Route::Group]);
         let can_fail = self.watchdog_state.is_some() && self.supervisor != Health::Dead;
         match fault {
-            0..=2 => self.send_signal(Fact::Key, INT, Route::Terminal),
-            3 => self.send_signal(Fact::Cancellation, INT, route),
-            4 => self.send_signal(Fact::Cancellation, TERM, route),
-            5 if !self.sent.contains(&HUP) => self.send_signal(Fact::Cancellation, HUP, route),
+            0 | 1 => self.signal_group(INT, Route::Terminal),
+            2 => self.signal_group(INT, Route::Own),
+            3 => self.cancel(INT, route),
+            4 => self.cancel(TERM, route),
+            5 if !self.sent.contains(&HUP) => self.cancel(HUP, route),
             6 => self.deliver(USR1, route),
             7 => {
                 self.record(Fact::Waiter);
@@ -324,6 +335,7 @@ impl World {
             }
             10 | 11 if can_fail => {
                 self.supervisor = pick(&mut self.rng, &[Health::Suspended, Health::Running]);
+                self.was_suspended |= self.supervisor == Health::Suspended;
             }
             12 if can_fail => {
                 self.supervisor = Health::Dead;
@@ -334,14 +346,34 @@ impl World {
                 self.watchdog_state = None;
                 self.watchdog_died_at = Some(self.now);
             }
-            14 => self.deliver(TERM, Route::Own),
-            15 => self.send_signal(Fact::UnknownSender, TERM, Route::Unknown),
+            14 => self.signal_group(TERM, Route::Own),
+            15 => self.signal_group(TERM, Route::Unknown),
             _ => {}
         }
     }
 
-    fn send_signal(&mut self, fact: Fact, signal: i32, route: Route) {
-        self.record(fact);
+    /// Sends a signal that is no cancellation to the group. The caller may repeat it.
+    fn signal_group(&mut self, signal: i32, route: Route) {
+        if (signal, route) != (TERM, Route::Own) {
+            self.record(Fact::Key);
+        }
+        self.group_signals.push((signal, self.now));
+        self.deliver(signal, route);
+
+        for copy_route in [Route::Direct, Route::Group] {
+            if self.rng.below(3) == 0 {
+                self.record(Fact::Repetition);
+                self.deliver(signal, copy_route);
+            }
+        }
+    }
+
+    fn cancel(&mut self, signal: i32, route: Route) {
+        // After a suspension, `oarlock run` reports all pending signals at once.
+        let is_ambiguous = self.group_signals.iter().any(|&(earlier, time)| {
+            earlier == signal && (self.was_suspended || self.now < time + REPEAT_WINDOW)
+        });
+        self.record(if is_ambiguous { Fact::AmbiguousCancellation } else { Fact::Cancellation });
         self.deliver(signal, route);
     }
 
@@ -498,8 +530,7 @@ impl World {
         let Some(status) = self.processes[0].status else { return false };
         let is_killed = status & 0x7f != 0;
         let is_interrupted = status != 0 && self.has_before_exit(Fact::Key);
-        let is_canceled =
-            self.has_before_exit(Fact::Cancellation) || self.has_before_exit(Fact::UnknownSender);
+        let is_canceled = self.has_before_exit(Fact::Cancellation);
         // An event can die with the watchdog, but that stops a command which is still running.
         let is_reported = !self.has(Fact::WatchdogDeath);
         !(self.has_cut_off || is_killed || (is_reported && (is_interrupted || is_canceled)))
@@ -523,9 +554,16 @@ impl World {
         ensure(!(is_stopped && self.is_working()), "the lock is released while work runs")?;
         ensure(is_stopped || self.may_leave_processes(), "work that was cut off is not a stop")?;
 
+        // A repetition can count as a cancellation only if it is delayed, or the first copy is lost.
+        let may_misread_repetition =
+            self.has(Fact::Repetition) && (self.was_suspended || self.has(Fact::WatchdogDeath));
+
         // A command that handles Ctrl-C and exits with 0 gives no reason for a stop.
-        let is_disturbed =
-            self.facts.iter().any(|(fact, _)| *fact != Fact::Key || command_status != 0);
+        let is_disturbed = self.facts.iter().any(|(fact, _)| match fact {
+            Fact::Key => command_status != 0,
+            Fact::Repetition => may_misread_repetition,
+            _ => true,
+        });
         let is_killed = command_status & 0x7f != 0;
         ensure(!is_stopped || is_disturbed || is_killed, "a stop has no reason")?;
 
@@ -545,7 +583,8 @@ impl World {
         // Only a request to stop may free the lock of failed work. Ctrl-C is none.
         let is_requested = self.has(Fact::Cancellation)
             || self.has(Fact::Waiter)
-            || (self.has(Fact::UnknownSender) && code == 0);
+            || self.has(Fact::AmbiguousCancellation)
+            || may_misread_repetition;
         let is_freed = failure.is_some_and(|failure| !failure.keeps_lock);
         ensure(!is_freed || is_requested, "a failure does not keep the lock")?;
         self.check_signals()

@@ -28,6 +28,9 @@ const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEFTOVER_WARNING_AFTER: Duration = Duration::from_secs(2);
 /// Interval at which SIGKILL is resent while processes remain.
 const KILL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time within which a caller such as `timeout` or `npm` repeats a signal that its group has got.
+/// Nothing else distinguishes that copy from a cancellation, which must remain possible.
+const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 /// The raw wait status for exit code 1, used if the command's status is unknown.
 const UNKNOWN_STATUS: i32 = 1 << 8;
 const SIGHUP: i32 = Signal::HUP.as_raw();
@@ -44,6 +47,8 @@ pub(super) struct RunState {
     stop_before: Duration,
     /// The latest termination signal to the whole tree.
     stop_signal: Option<i32>,
+    /// The latest termination signal to the command's group that was no cancellation, and its time.
+    group_signal: Option<(i32, Duration)>,
     too_long_at: Option<Duration>,
     kill_at: Option<Duration>,
     warn_at: Option<Duration>,
@@ -99,11 +104,10 @@ pub(super) enum ExitCause {
 /// last one in this list determines the recorded result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum StopRequest {
-    /// Ctrl-C or Ctrl-\, with its signal. The command may continue and succeed, as `psql` does.
+    /// Ctrl-C, Ctrl-\ or a signal by [`Route::Unknown`]. The command may continue and succeed, as
+    /// `psql` does.
     Interrupted(i32),
     WatchdogKilled,
-    /// A termination signal by [`Route::Unknown`], which may be part of the command's own cleanup.
-    Signalled,
     /// A termination signal from another process, or a closed terminal.
     Canceled,
     GaveWay,
@@ -117,9 +121,8 @@ pub(super) struct CommandExit {
     pub(super) request: Option<StopRequest>,
 }
 
-/// How a signal has arrived, which shows whether the command already has it. If several copies
-/// arrive together, the last route in this list applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// How a signal has arrived, which shows whether the command already has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Route {
     /// The signal has not reached the command.
     Direct,
@@ -202,7 +205,7 @@ impl RunState {
             Event::GiveWay if self.is_running() && self.stop_signal.is_none() => {
                 self.request_stop(StopRequest::GaveWay, SIGTERM, Route::Direct)
             }
-            Event::Signal(signal, route) => self.on_signal(signal, route),
+            Event::Signal(signal, route) => self.on_signal(now, signal, route),
             // Both the shell and the kernel announce a closed terminal.
             Event::HangUp(route) if self.stop_signal != Some(SIGHUP) => {
                 self.request_stop(StopRequest::Canceled, SIGHUP, route)
@@ -275,22 +278,31 @@ impl RunState {
 
     /// Services use SIGHUP, SIGUSR1 and SIGUSR2 to reload or rotate logs, so these concern only the
     /// command. Termination signals concern the whole tree.
-    fn on_signal(&mut self, signal: i32, route: Route) -> Vec<Action> {
+    fn on_signal(&mut self, now: Duration, signal: i32, route: Route) -> Vec<Action> {
         if signal == SIGHUP || !is_termination_number(signal) {
             let is_missing = route == Route::Direct && self.is_running();
             return if is_missing { vec![Action::SignalCommand(signal)] } else { Vec::new() };
         }
 
-        match route {
-            Route::Direct | Route::Group => self.request_stop(StopRequest::Canceled, signal, route),
-            Route::Unknown => self.request_stop(StopRequest::Signalled, signal, route),
-            // The command decides what a key means, and its exit shows the decision.
-            Route::Terminal if !matches!(self.phase, Phase::Draining { .. }) => {
-                self.request = self.request.max(Some(StopRequest::Interrupted(signal)));
-                Vec::new()
+        if matches!(route, Route::Direct | Route::Group) {
+            // The first copy of a signal decides what it means, and the command has got that copy.
+            let is_repeat = self
+                .group_signal
+                .is_some_and(|(first, time)| first == signal && now < time + REPEAT_WINDOW);
+            if is_repeat && self.request < Some(StopRequest::Canceled) {
+                return Vec::new();
             }
-            Route::Terminal | Route::Own => Vec::new(),
+            return self.request_stop(StopRequest::Canceled, signal, route);
         }
+        self.group_signal = Some((signal, now));
+
+        // The command decides what a key means, and its exit shows the decision. Its own SIGINT or
+        // SIGQUIT may be a key that a nested run passes on, whereas `kill 0` only cleans up.
+        let is_cleanup = route == Route::Own && signal == SIGTERM;
+        if !is_cleanup && !matches!(self.phase, Phase::Draining { .. }) {
+            self.request = self.request.max(Some(StopRequest::Interrupted(signal)));
+        }
+        Vec::new()
     }
 
     /// Asks the tree to exit, without a time limit.

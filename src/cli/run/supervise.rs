@@ -218,7 +218,7 @@ impl<'a> Supervisor<'a> {
         let mut route = Route::Direct;
         if let Some(witness) = &mut self.setup.witness {
             let senders = group_senders(witness, signal, &mut self.setup.signals).await;
-            route = self.executor.route_from(senders);
+            route = self.executor.route_from(&senders);
         }
 
         // A signal to the shared group misses a command that has left it, as `timeout` does.

@@ -179,7 +179,7 @@ impl Watchdog {
         // `timeout -s INT` signals the group that it leads, which is no key. Elsewhere the sender is
         // irrelevant, because a nested run passes a key on with a signal of its own.
         let senders = self.key_senders.as_mut().map(|log| log.take(signal.as_raw()));
-        let route = senders.map(|senders| self.executor.route_from(senders));
+        let route = senders.map(|senders| self.executor.route_from(&senders));
 
         // The keyboard signals only the foreground group. On macOS, the sender of a key can be the
         // terminal emulator.

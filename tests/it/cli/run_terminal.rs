@@ -432,6 +432,8 @@ fn signal_from_command_to_its_group_is_no_cancellation() {
         ("failure", "kill 0", 3, "failed"),
         ("fatal", "trap - TERM; kill 0", 143, "stopped"),
         ("lasting", lasting, 0, "success"),
+        ("brief", "sh -c 'kill 0'", 0, "success"),
+        ("key", "trap : INT; kill -INT 0", 3, "stopped"),
     ] {
         let lock = format!("terminal/own-{case}");
         let mut terminal = Terminal::with_shell(&cluster);
