@@ -147,6 +147,8 @@ class ForeignPages(unittest.TestCase):
         self.browser.open(f"http://{NAME}:{self.port}/")
         self.browser.evaluate(f"void (location = 'http://{NODE}/')")
         self.browser.until("document.querySelector('#status.live')")
+        # An open web UI would react to the first token with requests of its own.
+        self.browser.open(f"http://127.0.0.1:{self.port}/")
 
         self.assertEqual(send_http(NODE, "GET", "/v1/locks").body["locks"], [])
         self.assertEqual(send_http(NODE, "GET", "/terraform/a").status, 204, "no state was written")
