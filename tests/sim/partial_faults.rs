@@ -84,7 +84,8 @@ fn transfer_from_leader_that_accepts_no_connection_reports_its_successor() {
     });
     assert!(fixture.runs_until(TIMEOUT_MS, |_| result.get().is_some()), "no response");
     assert_eq!(result.get(), Some(&Ok(ResponseBody::Transfer(TransferResult::To(3)))));
-    assert_eq!(fixture.cluster.serving(), Some(3));
+    // A node is the leader a moment before it serves.
+    assert!(fixture.runs_until(100, |fixture| fixture.cluster.serving() == Some(3)));
 }
 
 #[test]

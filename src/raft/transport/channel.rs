@@ -30,7 +30,6 @@ use crate::transport::handshake::{self, HandshakeResult};
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
 use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
-use crate::transport::timeout_history::TimeoutHistory;
 use crate::transport::wire::{
     self, ACCEPTS_REVERSE, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose, Request, Response,
 };
@@ -88,7 +87,6 @@ struct RemoteEnd {
     attempts_since_welcome: AtomicU32,
     /// Whether the peer's latest welcome had the flag [`ACCEPTS_REVERSE`].
     accepts_reverse: AtomicBool,
-    timeouts: Mutex<TimeoutHistory>,
 }
 
 /// The addresses at which a peer may be found, and the instance that is expected there.
@@ -126,7 +124,6 @@ impl PeerChannel {
             // The peer's welcome, its response to the hello, announces whether it supports reverse
             // connections, which this node dials to receive the peer's forwarded requests.
             accepts_reverse: AtomicBool::new(false),
-            timeouts: Mutex::default(),
         };
         Self {
             remote: Arc::new(remote),
@@ -270,10 +267,8 @@ impl PeerChannel {
     /// Returns whether the [connection for forwarded requests](Self::forwarding_connection) is open,
     /// on a link that carries them.
     pub(super) fn can_forward(&self) -> bool {
-        if self.remote.reverse_connection().is_some() {
-            return !self.remote.local.reverse_connections.keep_timing_out(self.remote.peer);
-        }
-        self.is_connected() && !lock(&self.remote.timeouts).keeps_timing_out()
+        let is_open = self.is_connected() || self.remote.reverse_connection().is_some();
+        is_open && !self.remote.local.forwarding_timeouts.keeps_timing_out(self.remote.peer)
     }
 
     /// Returns the connection for a forwarded request: the [reverse connection](super::reverse) that
@@ -505,7 +500,10 @@ impl RemoteEnd {
     }
 
     fn note_broken_connection(&self, error: &io::Error) {
-        lock(&self.timeouts).record_failure(error);
+        // Beside a reverse connection, the control connection carries no forwarded requests.
+        if self.purpose == Purpose::Control && self.reverse_connection().is_none() {
+            self.local.forwarding_timeouts.record_failure(self.peer, error);
+        }
         // The attempt that opened this connection has ended any series of failures.
         self.note_failure(&error.to_string(), 0);
     }

@@ -27,7 +27,6 @@ use crate::clock;
 use crate::transport::frame::{self, FrameReader, FramedStream};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
-use crate::transport::timeout_history::TimeoutHistory;
 use crate::transport::verification::{ConnectionGuard, displaced};
 use crate::transport::wire::{self, KIND_RESPONSE, Purpose, Request, Response};
 
@@ -39,7 +38,7 @@ const PENDING_MAX: usize = 65_536;
 
 /// Interval between pings. They detect a partitioned peer within seconds, and keep the peer's idle
 /// timeout from expiring.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of pings whose round trips a connection remembers.
 const ROUND_TRIPS_MAX: usize = 10;
@@ -185,38 +184,19 @@ impl PeerConnection {
 /// The latest [reverse connection](super::reverse) that each peer has opened to this node. The
 /// references are weak, so that the connections close when the peer listener stops.
 #[derive(Default)]
-pub(super) struct ReverseConnections(Mutex<BTreeMap<NodeId, ReverseLink>>);
-
-#[derive(Default)]
-struct ReverseLink {
-    connection: Weak<PeerConnection>,
-    timeouts: TimeoutHistory,
-}
+pub(super) struct ReverseConnections(Mutex<BTreeMap<NodeId, Weak<PeerConnection>>>);
 
 impl ReverseConnections {
     /// Returns the peer's connection, if it is open.
     pub(super) fn get(&self, peer: NodeId) -> Option<PeerConnection> {
-        let connection = lock(&self.0).get(&peer)?.connection.upgrade()?;
+        let connection = lock(&self.0).get(&peer)?.upgrade()?;
         connection.is_open().then(|| PeerConnection::clone(&connection))
     }
 
     pub(super) fn insert(&self, peer: NodeId, connection: &Arc<PeerConnection>) {
-        lock(&self.0).entry(peer).or_default().connection = Arc::downgrade(connection);
-    }
-
-    pub(super) fn remove(&self, peer: NodeId) {
-        lock(&self.0).remove(&peer);
-    }
-
-    /// Records the error that has ended a connection of the peer.
-    pub(super) fn record_failure(&self, peer: NodeId, error: &io::Error) {
-        if let Some(link) = lock(&self.0).get_mut(&peer) {
-            link.timeouts.record_failure(error);
-        }
-    }
-
-    pub(super) fn keep_timing_out(&self, peer: NodeId) -> bool {
-        lock(&self.0).get(&peer).is_some_and(|link| link.timeouts.keeps_timing_out())
+        let mut connections = lock(&self.0);
+        connections.retain(|_, earlier| earlier.strong_count() > 0);
+        connections.insert(peer, Arc::downgrade(connection));
     }
 }
 

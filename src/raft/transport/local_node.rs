@@ -18,6 +18,7 @@ use crate::transport::foreign_cluster::{ForeignCluster, ForeignClusterSlot};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
 use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
+use crate::transport::timeout_history::TimeoutHistory;
 use crate::transport::verification::ProcessVerifier;
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
 
@@ -56,6 +57,7 @@ pub struct LocalNode {
     pub foreign_cluster: ForeignClusterSlot,
     pub(super) reachability: Arc<Reachability>,
     pub(super) reverse_connections: ReverseConnections,
+    pub(super) forwarding_timeouts: TimeoutHistory,
     pub(super) timed_ids: Arc<TimedIds>,
     /// Set while an election is waiting for slow disks. The node then grants no pre-vote.
     pub(crate) are_elections_paused: AtomicBool,

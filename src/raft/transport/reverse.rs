@@ -101,16 +101,13 @@ pub(super) async fn adopt(
     let local_node = Arc::clone(&local);
     let on_failure = move |error| {
         tracing::debug!(peer, %error, "reverse connection ended");
-        local_node.reverse_connections.record_failure(peer, &error);
+        local_node.forwarding_timeouts.record_failure(peer, &error);
     };
     let connection = Arc::new(local.spawn_connection(peer, (stream, guard), on_failure));
     local.reverse_connections.insert(peer, &connection);
 
     tokio::select! {
         () = connection.closed() => {}
-        _ = local.await_removal(peer) => {
-            connection.close();
-            local.reverse_connections.remove(peer);
-        }
+        _ = local.await_removal(peer) => connection.close(),
     }
 }
