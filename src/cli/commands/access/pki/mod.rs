@@ -52,6 +52,7 @@ pub(crate) enum PkiCommand {
     /// Create the certificate authority (CA) of a cluster
     ///
     /// Writes ca.crt, which all nodes and clients need, and ca.key, which must stay secret.
+    /// All keys of `oarlock pki` are ECDSA P-256.
     ///
     /// Example: oarlock pki init --cluster-name prod
     Init {
@@ -164,8 +165,10 @@ fn tls_file_error(TlsFileError(message): TlsFileError) -> CliError {
     CliError::usage(message)
 }
 
+/// Generates an ECDSA P-256 key, as the Helm chart does. Its handshakes are the cheapest.
 fn generate_key() -> Result<KeyPair, CliError> {
-    KeyPair::generate().map_err(|error| error_with_context("cannot generate a key", error))
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .map_err(|error| error_with_context("cannot generate a key", error))
 }
 
 fn set_validity(params: &mut CertificateParams, days: u32) {
