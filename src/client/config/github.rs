@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use crate::auth::id_token::{IdToken, RefreshedIdToken};
 use crate::auth::identity::{Identity, bearer_header};
 use crate::error::{BadIdentity, IdTokenError};
+use crate::net::dial::DialOptions;
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::Proxy;
 use crate::net::tls;
@@ -153,13 +154,13 @@ impl TokenRequest {
     async fn exchange(&self) -> Result<(StatusCode, Bytes), String> {
         let Self { endpoint, target, identity } = self;
 
-        // This is a single request to the token service, outside the client's pool. It starts at
-        // the host's first address (offset 0), and needs no shared connection count or send state.
-        // `Responses` means that it is not an event stream.
-        let purpose = ConnectionPurpose::Responses;
-        let mut connection = HttpConnection::open(endpoint, 0, identity, purpose, Arc::default())
-            .await
-            .map_err(|error| error.to_string())?;
+        // This is a single request to the token service, outside the client's pool. It needs no
+        // shared connection count or send state.
+        let (options, purpose) = (DialOptions::default(), ConnectionPurpose::Responses);
+        let mut connection =
+            HttpConnection::open(endpoint, options, identity, purpose, Arc::default())
+                .await
+                .map_err(|error| error.to_string())?;
 
         let head = request_head(&Method::GET, target)
             .header(ACCEPT, "application/json")

@@ -30,6 +30,19 @@ pub type Connector = Arc<dyn Fn(SocketAddr) -> Connecting + Send + Sync>;
 
 type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn ByteStream>>> + Send>>;
 
+/// How a connection is opened.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DialOptions {
+    /// Selects which address of a host name is tried first.
+    pub(crate) address_offset: usize,
+    /// Whether only the caller limits the time of the TLS handshake.
+    ///
+    /// A handshake that is merely slow must not be discarded, because the next one would be as slow.
+    /// Further attempts beside it do time out: behind a load balancer, they look for a backend that
+    /// does not hang.
+    pub(crate) awaits_handshake: bool,
+}
+
 /// Connects to `host:port`. The caller limits the time, and a DNS lookup continues after that.
 pub async fn dial(address: &str) -> io::Result<TcpStream> {
     let addresses = resolve(address, Duration::MAX).await.map_err(io::Error::other)?;

@@ -519,6 +519,25 @@ async fn renewals_pass_a_node_that_hangs_in_the_tls_handshake() {
 }
 
 #[tokio::test]
+async fn slow_tls_handshake_is_not_discarded() {
+    let (pem, tls) = authority();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let endpoints = vec![listener.local_addr().expect("the socket is bound").to_string()];
+    let identity = Identity::default().with_tls(pem.as_bytes(), None).expect("the CA is created");
+    let client = Client::new(Options { endpoints, identity, deadline: DEADLINE });
+
+    // The node responds on the first connection only after the client has given up a later one.
+    tokio::spawn(async move {
+        let (first, _) = listener.accept().await.expect("a client connects");
+        let (mut second, _) = listener.accept().await.expect("the client hedges");
+        let _closed = second.read_to_end(&mut Vec::new()).await;
+        let stream = tls.accept(first).await.expect("the client still waits");
+        serve(stream, |_| Reply::Json(200, GRANT)).await;
+    });
+    client.renew("0").await.expect("the lease is renewed");
+}
+
+#[tokio::test]
 async fn all_certificates_of_a_file_are_used_whatever_editors_added_to_it() {
     let ((other, _), (pem, tls)) = (authority(), authority());
     let good = Node::behind(Some(tls), |_| Reply::Json(200, GRANT)).await;

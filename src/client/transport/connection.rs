@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 use crate::auth::credentials::AcceptanceReport;
 use crate::auth::identity::Identity;
 use crate::error::{PROXY_LOGIN, response_error};
+use crate::net::dial::DialOptions;
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::rejected_certificate_advice;
 use crate::transport::binding::ClusterBinding;
@@ -176,12 +177,12 @@ async fn start_http(
 
 impl HttpConnection {
     /// Connects to the endpoint, or to the in-memory fake of tests. All requests on the connection
-    /// present this identity. `address_offset` selects among the addresses of a host name, and the
-    /// connection holds `connection_count` so that its reference count tells how many are open.
-    /// `purpose` says whether the connection carries event streams or plain responses.
+    /// present this identity. The connection holds `connection_count`, so that its reference count
+    /// tells how many are open. `purpose` says whether the connection carries event streams or plain
+    /// responses.
     pub(crate) async fn open(
         endpoint: &Endpoint,
-        address_offset: usize,
+        options: DialOptions,
         identity: &Identity,
         purpose: ConnectionPurpose,
         connection_count: Arc<()>,
@@ -194,7 +195,7 @@ impl HttpConnection {
             headers.insert(HeaderName::from_static(name), value);
         }
 
-        let (stream, peer) = identity.open_stream(endpoint, address_offset).await?;
+        let (stream, peer) = identity.open_stream(endpoint, options).await?;
         let sender = start_http(stream).await?;
 
         Ok(Self {

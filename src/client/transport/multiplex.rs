@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
 use crate::clock::since_boot;
-use crate::net::dial::ByteStream;
+use crate::net::dial::{ByteStream, DialOptions};
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::read_head;
 use crate::transport::binding::ClusterBinding;
@@ -147,7 +147,8 @@ impl MultiplexedConnection {
         }
 
         // The cause of a failure does not matter: requests continue on dedicated connections.
-        let (mut socket, _peer) = identity.open_stream(endpoint, address_offset).await.ok()?;
+        let options = DialOptions { address_offset, ..DialOptions::default() };
+        let (mut socket, _peer) = identity.open_stream(endpoint, options).await.ok()?;
         let sent_id = binding.id();
         let upgrading = upgrade(&mut socket, endpoint.address(), identity, sent_id);
         let Ok(Ok(head)) = timeout(UPGRADE_TIMEOUT, upgrading).await else { return None };

@@ -17,6 +17,7 @@ use crate::auth::identity::Identity;
 use crate::clock::since_boot;
 use crate::error::CLUSTER_REPLACED;
 use crate::host::with_host;
+use crate::net::dial::DialOptions;
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::transport::binding::ClusterBinding;
@@ -399,7 +400,7 @@ impl Nodes {
     }
 
     /// Opens a connection. `attempts_in_flight` is the number of this request's earlier attempts at
-    /// the node that have not finished.
+    /// the node that have not finished. The caller must limit the time.
     pub(crate) async fn open(
         self: &Arc<Self>,
         node: usize,
@@ -423,7 +424,10 @@ impl Nodes {
         // A host name may resolve to multiple nodes. Skip one address for each attempt that has
         // failed or is still waiting for a response.
         let failures = self.state().endpoint_states[node].failures;
-        let address_offset = failures.wrapping_add(attempts_in_flight);
+        let options = DialOptions {
+            address_offset: failures.wrapping_add(attempts_in_flight),
+            awaits_handshake: attempts_in_flight == 0,
+        };
 
         // The reference count is the number of connections to the node. Clone first, so that the
         // new connection counts in the decision to switch to one multiplexed connection.
@@ -431,8 +435,7 @@ impl Nodes {
         self.multiplex_if_busy(node);
 
         let mut connection =
-            HttpConnection::open(endpoint, address_offset, &identity, purpose, connection_count)
-                .await?;
+            HttpConnection::open(endpoint, options, &identity, purpose, connection_count).await?;
 
         // The connection reports when a node accepts its token. The client falls back to that token
         // if a later JWT is rejected.

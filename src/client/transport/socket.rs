@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::auth::identity::Identity;
 use crate::error::{ClientError, describe_io_error};
-use crate::net::dial::{ByteStream, connect_any};
+use crate::net::dial::{ByteStream, DialOptions, connect_any};
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::{self, tls_handshake};
@@ -111,7 +111,7 @@ impl Identity {
             return Err(ClientError::Unreachable("the endpoint is empty".to_owned()));
         };
 
-        match self.open(&endpoint, 0).await {
+        match self.open(&endpoint, DialOptions::default()).await {
             Ok((socket, _peer)) => Ok(socket),
             Err(AttemptError::Insecure(reason)) => Err(ClientError::Insecure(reason)),
             Err(error) => Err(ClientError::Unreachable(format!("{address}: {error}"))),
@@ -128,19 +128,18 @@ impl Identity {
         }
     }
 
-    /// Connects to the node, and also returns the IP address of the first hop. `address_offset`
-    /// selects among the addresses of a host name.
+    /// Connects to the node, and also returns the IP address of the first hop.
     pub(crate) async fn open_stream(
         &self,
         endpoint: &Endpoint,
-        address_offset: usize,
+        options: DialOptions,
     ) -> Result<(Box<dyn ByteStream>, IpAddr), AttemptError> {
         let Some(connector) = &self.in_memory else {
-            let (socket, peer) = self.open(endpoint, address_offset).await?;
+            let (socket, peer) = self.open(endpoint, options).await?;
             return Ok((Box::new(socket), peer));
         };
         let addresses =
-            addresses_of(endpoint.address(), address_offset).await.map_err(not_applied)?;
+            addresses_of(endpoint.address(), options.address_offset).await.map_err(not_applied)?;
         let connect = |address: SocketAddr| {
             let connecting = connector(address);
             async move { Ok((connecting.await?, address.ip())) }
@@ -149,11 +148,10 @@ impl Identity {
     }
 
     /// Connects to the node with TCP, through the proxy and with TLS if they are configured.
-    /// `address_offset` selects which address of a host name is tried first.
     async fn open(
         &self,
         endpoint: &Endpoint,
-        address_offset: usize,
+        options: DialOptions,
     ) -> Result<(Socket, IpAddr), AttemptError> {
         let address = endpoint.address();
         let first_hop = self.first_hop(endpoint);
@@ -169,8 +167,9 @@ impl Identity {
             return Err(insecure_error(first_hop));
         }
 
-        let mut stream =
-            dial(first_hop, address_offset).await.map_err(|reason| self.first_hop_error(reason))?;
+        let mut stream = dial(first_hop, options.address_offset)
+            .await
+            .map_err(|reason| self.first_hop_error(reason))?;
         tune(&stream);
 
         // A host name may resolve to any address, so check the actual peer.
@@ -197,8 +196,12 @@ impl Identity {
                 .map_err(|reason| self.first_hop_error(reason))?;
         }
         let handshake = tls_handshake(&tls_config, address, stream);
-        let tls_stream = connect_step("the TLS handshake", handshake).await.map_err(not_applied)?;
-        Ok((Socket::Secured(Box::new(tls_stream)), peer))
+        let tls_stream = if options.awaits_handshake {
+            handshake.await.map_err(|error| describe_io_error(&error))
+        } else {
+            connect_step("the TLS handshake", handshake).await
+        };
+        Ok((Socket::Secured(Box::new(tls_stream.map_err(not_applied)?)), peer))
     }
 
     /// Builds the error for a failure at the first hop. It names the proxy if there is one, because
