@@ -47,6 +47,7 @@ use crate::access::Access;
 use crate::gateway::callers::authenticate::InvalidTokenIds;
 use crate::gateway::callers::catch_up::CatchUpRounds;
 use crate::gateway::callers::workloads::NextKeyFetches;
+use crate::gateway::pipelines::PipelineWindow;
 use crate::gateway::streams::queue_positions::QueuePositions;
 use crate::gateway::streams::recent_events::RecentEvents;
 use crate::gateway::work_pool::{Cpu, WorkPool};
@@ -147,6 +148,8 @@ pub struct Service {
     shutdown: watch::Sender<ShutdownPhase>,
     /// Detects pauses of this process. The node must run [`Service::watch_pauses`].
     pub pauses: Arc<ProcessPauseDetector>,
+    /// Limits the commands in flight on pipelining connections.
+    pub pipelines: PipelineWindow,
     /// Runs expensive client work.
     pub work: WorkPool,
     this: Weak<Self>,
@@ -201,6 +204,7 @@ impl Service {
             call_listener: OnceLock::new(),
             shutdown,
             pauses: Arc::default(),
+            pipelines: PipelineWindow::default(),
             work: WorkPool::new(options.cpu),
             this: Weak::clone(this),
             replicator,

@@ -30,6 +30,7 @@ mod multi_lock;
 mod multiplexed;
 mod multiplexed_waits;
 mod openapi;
+mod overload;
 mod overview;
 mod partial_visibility;
 mod permissions;

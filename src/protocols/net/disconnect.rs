@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use super::arrivals::ArrivalTracker;
 use super::connections::ConnectionSlot;
 use super::protocol::{ClientStream, Peer};
+use super::turns::Turn;
 
 /// EOF within this time after the last data is a half-close. A later EOF is a disconnect.
 ///
@@ -72,6 +73,7 @@ struct ClientState {
     cancellation: Cancellation,
     pauses: Arc<ProcessPauseDetector>,
     slot: ConnectionSlot,
+    turn: Turn,
 }
 
 impl Client {
@@ -87,6 +89,10 @@ impl Client {
 
     pub(crate) fn slot(&self) -> &ConnectionSlot {
         &self.0.slot
+    }
+
+    pub(crate) fn turn(&self) -> &Turn {
+        &self.0.turn
     }
 
     /// Creates a service request that is cancelled when this client disconnects.
@@ -266,6 +272,7 @@ impl AsyncRead for WatchedStream {
         let polled = arrivals.poll(context, |context| Pin::new(stream).poll_read(context, buffer));
         let Poll::Ready(result) = polled else {
             self.idle_since.get_or_insert_with(Instant::now);
+            self.client.turn().restart();
             return Poll::Pending;
         };
 

@@ -25,6 +25,9 @@
 //!   response unread.
 //! - [`slow_reader`] relaxes the write timeout for backups and watches, on which no lock depends.
 //!
+//! New work must not delay Raft, or the renewals on open connections. `handshakes` runs TLS handshakes
+//! on threads of their own, and `turns` makes a connection with a pipeline yield.
+//!
 //! # Requests
 //!
 //! - `credentials` extracts the access token or the client certificate.
@@ -37,6 +40,7 @@ pub mod connections;
 pub(crate) mod credentials;
 pub mod csrf;
 pub(crate) mod disconnect;
+mod handshakes;
 pub mod http;
 pub mod listener;
 pub(crate) mod names;
@@ -45,5 +49,8 @@ pub mod protocol;
 pub mod slow_reader;
 pub mod tcp;
 #[cfg(test)]
+pub(crate) mod test_clients;
+#[cfg(test)]
 pub(crate) mod test_identities;
 pub(crate) mod timeouts;
+mod turns;

@@ -13,12 +13,12 @@ use oarlock_platform::platform;
 use oarlock_tls::cert_store::CertStore;
 use oarlock_tls::explain::explain;
 use oarlock_tls::name::client_in;
-use oarlock_tls::rejection_log::with_rejected_name;
 use oarlock_tls::validity::now_s;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
+use tokio::time::timeout;
 
 use super::connections::ConnectionSlot;
+use super::handshakes::{CLIENT_TIMEOUT, HandshakeThreads};
 use super::listener::{Acceptor, NewConnection, OpenStream};
 use super::protocol::{CloseReason, Peer, Protocol};
 use super::slow_reader::{DEAD_PEER_MS, WriteTimeoutSocket};
@@ -31,17 +31,22 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of unacknowledged keep-alive probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 3;
-/// Generous, since a TLS handshake takes only a few round trips.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the acceptor for a listening socket. With `tls`, it accepts only TLS.
-pub fn acceptor(listener: TcpListener, tls: Option<Arc<CertStore>>) -> Box<dyn Acceptor> {
+/// Returns the acceptor for a listening socket. With `certs`, it accepts only TLS.
+pub fn acceptor(listener: TcpListener, certs: Option<Arc<CertStore>>) -> Box<dyn Acceptor> {
+    let tls =
+        certs.map(|certs| Arc::new(ListenerTls { certs, threads: HandshakeThreads::start() }));
     Box::new(TcpAcceptor { listener, tls })
 }
 
 struct TcpAcceptor {
     listener: TcpListener,
-    tls: Option<Arc<CertStore>>,
+    tls: Option<Arc<ListenerTls>>,
+}
+
+struct ListenerTls {
+    certs: Arc<CertStore>,
+    threads: HandshakeThreads,
 }
 
 impl Acceptor for TcpAcceptor {
@@ -85,14 +90,14 @@ impl Acceptor for TcpAcceptor {
 struct TcpConnection {
     stream: TcpStream,
     address: SocketAddr,
-    tls: Option<Arc<CertStore>>,
+    tls: Option<Arc<ListenerTls>>,
 }
 
 impl TcpConnection {
     fn boxed(
         stream: TcpStream,
         address: SocketAddr,
-        tls: Option<Arc<CertStore>>,
+        tls: Option<Arc<ListenerTls>>,
     ) -> Box<dyn NewConnection> {
         Box::new(Self { stream, address, tls })
     }
@@ -141,18 +146,19 @@ impl NewConnection for TcpConnection {
 /// healthy connection.
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
-    platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
-    Ok(sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?)
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
+    // This is last, because some kernels reject it. They count the probes instead.
+    platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS)
 }
 
 /// Performs the TLS handshake, and stores the name of the client's certificate in `peer`. Returns
 /// `None` if the client was rejected.
 async fn accept_tls(
     stream: WriteTimeoutSocket,
-    tls: &Arc<CertStore>,
+    ListenerTls { certs, threads }: &ListenerTls,
     protocol: &dyn Protocol,
     peer: &mut Peer,
 ) -> Option<OpenStream> {
@@ -163,28 +169,25 @@ async fn accept_tls(
 
     // A client that does not use TLS could not read a TLS alert, so it gets an error in its own
     // protocol.
-    let sends_plaintext = during_handshake(slot, is_plaintext(protocol, stream.socket())).await;
-    match sends_plaintext {
-        Some(true) => {
+    let sends_plaintext = timeout(CLIENT_TIMEOUT, is_plaintext(protocol, stream.socket()));
+    match during_handshake(slot, sends_plaintext).await {
+        Some(Ok(true)) => {
             protocol.reject_plaintext(Box::new(stream)).await;
             return None;
         }
-        Some(false) => {}
-        None => {
+        Some(Ok(false)) => {}
+        Some(Err(_)) | None => {
             tracing::debug!(peer = %address, "TLS handshake timed out");
             return None;
         }
     }
 
     // Subscribe first, so that a revocation during the handshake is not missed.
-    let tls_changes = tls.changes();
-    let handshake = TlsAcceptor::from(tls.server()).accept(stream);
-    let (handshake_result, rejected_name) =
-        with_rejected_name(during_handshake(slot, handshake)).await;
-    let stream = match handshake_result {
-        Some(Ok(stream)) => stream,
-        Some(Err(error)) => {
-            log_failed_handshake(tls, address, &error, rejected_name);
+    let tls_changes = certs.changes();
+    let stream = match during_handshake(slot, threads.accept(stream, certs.server())).await {
+        Some((Ok(stream), _)) => stream,
+        Some((Err(error), rejected_name)) => {
+            log_failed_handshake(certs, address, &error, rejected_name);
             return None;
         }
         None => {
@@ -198,7 +201,7 @@ async fn accept_tls(
     if let Some(chain) = stream.get_ref().1.peer_certificates() {
         peer.certificate = chain.first().and_then(client_in).map(Into::into);
         // Record the certificate's expiry for the metrics.
-        tls.clients.note(chain);
+        certs.clients.note(chain);
         // Without a known expiry, the connection could not be closed in time, so it is rejected.
         let Some(expired_or_revoked) = tls_changes.over(chain.to_vec()) else {
             tracing::warn!(peer = %address, "cannot read the validity period of a client \
@@ -236,11 +239,11 @@ fn log_failed_handshake(
     }
 }
 
-/// Runs a step of the TLS handshake. Returns `None` if it times out, or the connection must close.
+/// Runs a step of the TLS handshake. Returns `None` if the connection must close first.
 async fn during_handshake<T>(slot: &ConnectionSlot, step: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
-        result = tokio::time::timeout(HANDSHAKE_TIMEOUT, step) => result.ok(),
+        result = step => Some(result),
         () = slot.expired() => None,
     }
 }

@@ -5,6 +5,7 @@ mod disconnects;
 mod fencing_tokens;
 mod large_values;
 mod memory_limits;
+mod overload;
 mod script_limits;
 mod shutdown;
 mod structures;
@@ -17,14 +18,14 @@ use std::time::Duration;
 
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::pause_detector::Checkpoint;
 use oarlock_service::replicator::Leadership;
 use oarlock_service::single_node::{self, SingleNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::net::protocol::{CloseReason, Peer, Protocol as _};
+use crate::net::protocol::{CloseReason, Protocol as _};
+use crate::net::test_clients::peer;
 
 struct Node {
     solo: Arc<SingleNode>,
@@ -40,18 +41,6 @@ fn node() -> Node {
     tokio::spawn(async move { leader.run_leader_tasks().await });
     let redis = Redis::new(Arc::clone(&service));
     Node { solo, service, redis }
-}
-
-fn peer() -> Peer {
-    let address = "127.0.0.1:5".parse().expect("the address parses");
-    Peer {
-        address,
-        local_address: None,
-        certificate: None,
-        slot: crate::net::connections::ConnectionSlot::default(),
-        write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
-        connected_after: Checkpoint::default(),
-    }
 }
 
 impl Node {

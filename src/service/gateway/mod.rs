@@ -8,6 +8,7 @@
 //! - [`callers`]: identifies the caller, applies its rate quota and records its requests.
 //! - [`forwarding`]: deadlines, leader discovery, retries and ambiguous failures. Start here.
 //! - [`kv`]: read-modify-write transactions for Redis, Terraform and Tracker.
+//! - [`pipelines`]: slows the connections that send more commands than the cluster can commit.
 //! - [`reads`]: reads of the local state, which may be stale.
 //! - [`streams`]: watches and other long-lived streams.
 //! - [`admin`]: the requests of operators, and the status of the node.
@@ -19,6 +20,7 @@ mod callbacks;
 pub mod callers;
 pub mod forwarding;
 pub mod kv;
+pub mod pipelines;
 pub mod reads;
 pub mod streams;
 pub mod work_pool;

@@ -97,6 +97,7 @@ impl FastPath<'_> {
             // eviction. Keep reading while the request runs, to detect that its client has
             // disconnected.
             self.app.client.start_request();
+            self.app.client.turn().take_for_request().await;
             let result = {
                 // No other request shares the connection, so a waiting acquire blocks nothing.
                 let may_wait = true;

@@ -14,6 +14,8 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::AsyncReadExt as _;
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
 
 use crate::http::routes::Api;
 use crate::net::protocol::{CloseReason, Peer};
@@ -24,6 +26,15 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
 /// Maximum number of concurrent requests per connection. Further requests wait at the client.
 const STREAMS_MAX: u32 = 100;
 const HEAD_BYTES_MAX: u32 = 32 * 1024;
+
+/// The state that all requests of one HTTP/2 connection share.
+struct Http2Connection {
+    api: Api,
+    peer: Peer,
+    /// Each request has a task of its own. They start one at a time, so that a connection gets no more
+    /// of the run queue than one with HTTP/1.1.
+    start_gate: Mutex<()>,
+}
 
 /// Checks whether the client has sent the HTTP/2 preface. The bytes read are put back.
 pub(crate) async fn has_preface(stream: &mut TimeoutStream) -> bool {
@@ -54,7 +65,7 @@ pub(crate) async fn serve(
     api.app.client.disable_idle_timeout();
     stream.set_multiplexed();
 
-    let connection = Arc::new((api, peer));
+    let connection = Arc::new(Http2Connection { api, peer, start_gate: Mutex::new(()) });
     let service =
         service_fn(move |request: Request<Incoming>| handle(Arc::clone(&connection), request));
     let serving = http2::Builder::new(TokioExecutor::new())
@@ -78,12 +89,16 @@ pub(crate) async fn serve(
 
 /// Handles one request, and protects the connection from eviction until the response is complete.
 async fn handle(
-    connection: Arc<(Api, Peer)>,
+    connection: Arc<Http2Connection>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    let (api, peer) = &*connection;
+    let Http2Connection { api, peer, start_gate } = &*connection;
     let busy_guard = peer.slot.keep_busy();
     request.extensions_mut().insert(peer.clone());
+
+    let gate_guard = start_gate.lock().await;
+    yield_now().await;
+    drop(gate_guard);
 
     // If the client cancels this request, hyper drops this future. The connection's other requests
     // continue.

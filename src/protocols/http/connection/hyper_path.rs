@@ -179,6 +179,7 @@ async fn handle(
     // A longer write timeout applies only to the response that asks for it, such as a backup.
     peer.write_timeout.allow_slow_reader(false);
     let active_guard = ActiveRequestGuard(client.clone());
+    client.turn().take_for_request().await;
 
     request.extensions_mut().insert(peer.clone());
     let is_get = request.method() == Method::GET;

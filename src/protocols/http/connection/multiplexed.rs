@@ -29,12 +29,14 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use bytes::BytesMut;
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _};
 use oarlock_service::Service;
 use oarlock_service::gateway::forwarding::batching::CommandBatch;
+use oarlock_service::gateway::pipelines::WindowShare;
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
+use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::fast_parser::{FastPathMiss, OwnedRequest};
@@ -79,40 +81,15 @@ pub(crate) async fn serve(
     let mut input = Input::default();
     let mut output = Vec::new();
     let batch = Arc::<CommandBatch>::default();
-    let contexts = RequestContexts::new(app, &batch);
+    let contexts = RequestContexts::new(app, peer, authorization, &batch);
     let mut inflight = InflightRequests::new(&app.service, &batch);
 
     loop {
         // Run requests until there are responses to send, or nothing is left to do.
-        poll_fn(|context| {
+        let next_step = poll_fn(|context| {
             // Start all requests that have arrived before polling any, so that they share a batch.
             let was_idle = inflight.is_empty();
-            let mut is_first = true;
-            loop {
-                while inflight.has_capacity()
-                    && let Some(request) = input.next()
-                {
-                    // A single request has nothing to share a batch with, so it is sent
-                    // individually. Numbered requests in flight do not count: they may just be
-                    // waiting for a lock.
-                    let is_only_request =
-                        is_first && inflight.ordered.is_empty() && input.bytes.is_empty();
-                    is_first = false;
-                    let app = contexts.for_request(is_only_request);
-
-                    let is_numbered =
-                        request.as_ref().is_ok_and(|request| request.number.is_some());
-                    // Unlike `Box::pin`, this builds the large future in its box, without copies.
-                    let response =
-                        Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
-                    inflight.push(is_numbered, Box::into_pin(response));
-                }
-
-                let may_read = inflight.has_capacity() && !input.has_ended;
-                if !may_read || input.poll_more(stream, context).is_pending() {
-                    break;
-                }
-            }
+            inflight.start_arrived(&contexts, &mut input, stream, context);
 
             // Disconnect detection treats all overlapping requests as a single one.
             if was_idle && !inflight.is_empty() {
@@ -123,6 +100,7 @@ pub(crate) async fn serve(
             }
 
             let was_busy = !inflight.is_empty();
+            let was_full = !inflight.has_capacity();
             inflight.poll(context, &mut output);
             if was_busy && inflight.is_empty() {
                 app.client.end_request();
@@ -131,13 +109,20 @@ pub(crate) async fn serve(
             // Checked after the reads above, so that requests that have already arrived get a
             // response.
             input.has_ended |= closing.load(Ordering::Acquire);
+
+            if was_full && inflight.unfinished() < inflight.share.commands() {
+                return Poll::Ready(NextStep::SendAndYield);
+            }
+            inflight.shrink_share();
+            if !output.is_empty() {
+                return Poll::Ready(NextStep::Send);
+            }
             let is_finished = inflight.is_empty() && input.has_ended;
-            if is_finished || !output.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            if is_finished { Poll::Ready(NextStep::Close) } else { Poll::Pending }
         })
         .await;
 
-        if output.is_empty() {
-            // All responses have been sent, and no more requests will be read.
+        if next_step == NextStep::Close {
             break;
         }
 
@@ -150,12 +135,29 @@ pub(crate) async fn serve(
         }
         output.clear();
         output.shrink_to(OUTPUT_BYTES_KEPT);
+
+        // Requests that are rejected at once are never in flight for long. They stay in the window
+        // during the yield, so that it also limits the work of one pass over the run queue.
+        if next_step == NextStep::SendAndYield {
+            yield_now().await;
+            inflight.shrink_share();
+        }
     }
 
     match input.error {
         Some(error) => Err(error),
         None => close(stream).await,
     }
+}
+
+/// What a connection does after it has polled its requests.
+#[derive(PartialEq, Eq)]
+enum NextStep {
+    Send,
+    /// The connection had no capacity for all its input, and some requests have made room.
+    SendAndYield,
+    /// All responses have been sent, and no more requests will be read.
+    Close,
 }
 
 /// Returns the 101 response. Its cluster ID stands for all later responses of the connection.
@@ -173,16 +175,30 @@ pub(crate) fn upgrade_response(app: &App, cluster_check: &ClusterCheck) -> Vec<u
 
 /// The three contexts in which a request on a multiplexed connection can run: proposed
 /// individually, batched, or cancelled from the start.
-struct RequestContexts {
+struct RequestContexts<'a> {
+    peer: &'a Peer,
+    /// The header of the upgrade request.
+    authorization: Option<&'a str>,
     individual: App,
     batching: App,
     cancelled: App,
 }
 
-impl RequestContexts {
-    fn new(app: &App, batch: &Arc<CommandBatch>) -> Self {
+impl<'a> RequestContexts<'a> {
+    fn new(
+        app: &App,
+        peer: &'a Peer,
+        authorization: Option<&'a str>,
+        batch: &Arc<CommandBatch>,
+    ) -> Self {
         let individual = app.multiplexed();
-        Self { batching: individual.batching(batch), cancelled: individual.cancelled(), individual }
+        Self {
+            peer,
+            authorization,
+            batching: individual.batching(batch),
+            cancelled: individual.cancelled(),
+            individual,
+        }
     }
 
     fn for_request(&self, is_only_request: bool) -> &App {
@@ -208,7 +224,10 @@ struct InflightRequests<'a> {
     batch: &'a CommandBatch,
     ordered: FuturesOrdered<BoxFuture<'a, Response>>,
     numbered: FuturesUnordered<BoxFuture<'a, Response>>,
-    proposals: FuturesUnordered<BoxFuture<'a, ()>>,
+    /// Each RPC returns the number of its commands.
+    proposals: FuturesUnordered<BoxFuture<'a, usize>>,
+    proposed_commands: usize,
+    share: WindowShare<'a>,
 }
 
 impl<'a> InflightRequests<'a> {
@@ -216,7 +235,8 @@ impl<'a> InflightRequests<'a> {
         let ordered = FuturesOrdered::new();
         let numbered = FuturesUnordered::new();
         let proposals = FuturesUnordered::new();
-        Self { service, batch, ordered, numbered, proposals }
+        let share = service.pipelines.share();
+        Self { service, batch, ordered, numbered, proposals, proposed_commands: 0, share }
     }
 
     fn is_empty(&self) -> bool {
@@ -224,10 +244,58 @@ impl<'a> InflightRequests<'a> {
     }
 
     fn has_capacity(&self) -> bool {
-        self.ordered.len() < ORDERED_MAX && self.numbered.len() < NUMBERED_MAX
+        self.ordered.len() < ORDERED_MAX
+            && self.numbered.len() < NUMBERED_MAX
+            && self.share.has_room()
+    }
+
+    /// The number of requests that count toward the node's window. Those that wait for a lock do not,
+    /// because its release may be behind them in the input.
+    fn unfinished(&self) -> usize {
+        self.ordered.len().max(self.proposed_commands)
+    }
+
+    fn shrink_share(&mut self) {
+        self.share.shrink_to(self.unfinished());
+    }
+
+    /// Starts the requests that have arrived, as far as there is capacity.
+    fn start_arrived(
+        &mut self,
+        contexts: &'a RequestContexts<'_>,
+        input: &mut Input,
+        stream: &mut TimeoutStream,
+        context: &mut Context<'_>,
+    ) {
+        let RequestContexts { peer, authorization, .. } = *contexts;
+        let mut is_first = true;
+        loop {
+            while self.has_capacity()
+                && let Some(request) = input.next()
+            {
+                // A single request has nothing to share a batch with, so it is sent
+                // individually. Numbered requests in flight do not count: they may just be
+                // waiting for a lock.
+                let is_only_request = is_first && self.ordered.is_empty() && input.bytes.is_empty();
+                is_first = false;
+                let app = contexts.for_request(is_only_request);
+
+                let is_numbered = request.as_ref().is_ok_and(|request| request.number.is_some());
+                // Unlike `Box::pin`, this builds the large future in its box, without copies.
+                let response =
+                    Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
+                self.push(is_numbered, Box::into_pin(response));
+            }
+
+            let may_read = self.has_capacity() && !input.has_ended;
+            if !may_read || input.poll_more(stream, context).is_pending() {
+                break;
+            }
+        }
     }
 
     fn push(&mut self, is_numbered: bool, response: BoxFuture<'a, Response>) {
+        self.share.add_command();
         if is_numbered {
             self.numbered.push(response);
         } else {
@@ -253,13 +321,15 @@ impl<'a> InflightRequests<'a> {
                 if commands.is_empty() {
                     break;
                 }
-                self.proposals.push(Box::pin(self.service.propose_batch(commands)));
+                let count = commands.len();
+                self.proposed_commands += count;
+                let proposal = self.service.propose_batch(commands).map(move |()| count);
+                self.proposals.push(Box::pin(proposal));
             }
 
             // A completed batch has woken its requests, so they must be polled again.
-            if !matches!(self.proposals.poll_next_unpin(context), Poll::Ready(Some(()))) {
-                return;
-            }
+            let Poll::Ready(Some(count)) = self.proposals.poll_next_unpin(context) else { return };
+            self.proposed_commands -= count;
         }
     }
 }

@@ -43,6 +43,16 @@ impl TlsFixture {
         Arc::clone(&self.material)
     }
 
+    /// Returns the first message of a client.
+    pub(super) fn client_hello(&self) -> Vec<u8> {
+        let config = self.material.client().expect("the client config is valid");
+        let name = ServerName::try_from("localhost").expect("the server name is valid");
+        let mut connection = rustls::ClientConnection::new(config, name).expect("a connection");
+        let mut hello = Vec::new();
+        connection.write_tls(&mut hello).expect("a vector takes any write");
+        hello
+    }
+
     pub(super) async fn connect(&self, stream: TcpStream) -> TlsStream<TcpStream> {
         let connector =
             TlsConnector::from(self.material.client().expect("the client config is valid"));

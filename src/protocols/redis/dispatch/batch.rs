@@ -16,6 +16,7 @@ use oarlock_core::limits::STEPS_PER_TRANSACT_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::kv::{KeySnapshot, OneOrMany, ReadFreshness, TxnDecision};
+use oarlock_service::gateway::pipelines::{PipelineWindow, WindowShare};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 
@@ -63,8 +64,10 @@ enum Route {
 }
 
 /// Consecutive writes or consecutive reads that will be sent to the leader as one request.
-#[derive(Default)]
-struct Batch {
+struct Batch<'a> {
+    window: &'a PipelineWindow,
+    /// Counts the commands from the moment at which they are added, until they have their replies.
+    share: WindowShare<'a>,
     writes: OneOrMany<PendingWrite>,
     written_bytes: usize,
     /// Keys of the writes that replace a script, except for the last write.
@@ -170,7 +173,8 @@ impl Session {
         out: &mut Vec<u8>,
     ) {
         self.started = self.shared.clock.time();
-        let mut batch = Batch::default();
+        let shared = Arc::clone(&self.shared);
+        let mut batch = Batch::new(&shared.service.pipelines);
         let request_count = requests.len();
 
         // A blocking command must not delay the replies before it, so it runs only as the first
@@ -179,6 +183,12 @@ impl Session {
             && (requests.len() == request_count || !may_block(requests.as_slice()))
             && let Some(request) = requests.next()
         {
+            // Commands that the node answers by itself wait for nothing.
+            if batch.share.commands() == 0 {
+                self.client.turn().yield_if_over().await;
+                self.client.turn().count_commands(1);
+            }
+
             // A shutdown has withheld a reply. The client resends all later commands, so none may
             // run.
             if self.is_interrupted() {
@@ -227,6 +237,7 @@ impl Session {
             // their order of effects.
             if !batch.accepts(&plan) {
                 self.flush(&mut batch, out).await;
+                self.client.turn().yield_if_over().await;
             }
             match plan {
                 Plan::Write(ops, reply_kind) => {
@@ -412,8 +423,10 @@ impl Session {
     }
 
     /// Sends the pending batch and appends its replies.
-    async fn flush(&self, batch: &mut Batch, out: &mut Vec<u8>) {
-        let Batch { writes, reads, .. } = std::mem::take(batch);
+    async fn flush(&self, batch: &mut Batch<'_>, out: &mut Vec<u8>) {
+        // A batch that fails at once, as after a disconnect, does not end the connection's turn.
+        self.client.turn().count_commands(batch.share.commands());
+        let Batch { writes, reads, share: _share_guard, .. } = batch.take();
         if !writes.is_empty() {
             self.flush_writes(writes, out).await;
         }
@@ -567,9 +580,30 @@ pub(super) struct Computed {
     pub(super) put_back: Option<Box<Plan>>,
 }
 
-impl Batch {
+impl<'a> Batch<'a> {
+    fn new(window: &'a PipelineWindow) -> Self {
+        Self {
+            window,
+            share: window.share(),
+            writes: OneOrMany::new(),
+            written_bytes: 0,
+            script_keys: BTreeSet::new(),
+            reads: Vec::new(),
+            read_key_count: 0,
+        }
+    }
+
+    /// Replaces the batch with an empty one.
+    fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.window))
+    }
+
     /// Returns true if the command can be handled without flushing the batch first.
     fn accepts(&self, plan: &Plan) -> bool {
+        if !self.share.has_room() {
+            return false;
+        }
+
         // Reads and writes are never mixed, because a command must see the effects of exactly the
         // commands before it.
         match plan {
@@ -601,11 +635,13 @@ impl Batch {
             self.script_keys.insert(name);
         }
         self.written_bytes += size_in_bytes(&write.ops);
+        self.share.add_command();
         self.writes.push(write);
     }
 
     fn add_read(&mut self, names: Vec<LockName>, read_op: ReadOp) {
         self.read_key_count += names.len();
+        self.share.add_command();
         self.reads.push((names, read_op));
     }
 }
