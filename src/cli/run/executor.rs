@@ -72,11 +72,9 @@ impl Executor {
             Some(0) => Route::Group,
             // The command may have exited by now, as after `trap 'kill 0' EXIT`.
             Some(pid) if pid == self.command_pid.as_raw_pid() => Route::Own,
-            Some(pid) => match self.tree.contains(pid) {
-                Some(true) => Route::Own,
-                Some(false) => Route::Group,
-                None => Route::Unknown,
-            },
+            Some(pid) if self.tree.contains(pid) => Route::Own,
+            // That includes a sender that has exited, such as `/bin/kill`.
+            Some(_) => Route::Group,
         }
     }
 

@@ -346,8 +346,7 @@ impl World {
                 self.watchdog_state = None;
                 self.watchdog_died_at = Some(self.now);
             }
-            14 => self.signal_group(TERM, Route::Own),
-            15 => self.signal_group(TERM, Route::Unknown),
+            14 | 15 => self.signal_group(TERM, Route::Own),
             _ => {}
         }
     }

@@ -202,11 +202,10 @@ impl ProcessTree {
         members
     }
 
-    /// Whether a process is a descendant. Returns `None` if no scan shows it.
-    pub(super) fn contains(&mut self, pid: i32) -> Option<bool> {
+    /// Whether a process is a descendant.
+    pub(super) fn contains(&mut self, pid: i32) -> bool {
         let processes = self.scan();
-        let is_listed = processes.iter().any(|process| process.id() == pid);
-        is_listed.then(|| self.member_pids(&processes).contains(&pid))
+        self.member_pids(&processes).contains(&pid)
     }
 
     /// Returns `name (pid)` for each live descendant.

@@ -104,8 +104,7 @@ pub(super) enum ExitCause {
 /// last one in this list determines the recorded result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum StopRequest {
-    /// Ctrl-C, Ctrl-\ or a signal by [`Route::Unknown`]. The command may continue and succeed, as
-    /// `psql` does.
+    /// Ctrl-C or Ctrl-\. The command may continue and succeed, as `psql` does.
     Interrupted(i32),
     WatchdogKilled,
     /// A termination signal from another process, or a closed terminal.
@@ -130,8 +129,6 @@ pub(super) enum Route {
     Own,
     /// The terminal has sent the signal to that group.
     Terminal,
-    /// A process has signalled that group, and has exited before it could be identified.
-    Unknown,
     /// A process outside the command has signalled that group.
     Group,
 }

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -424,7 +424,7 @@ fn command_leaves_terminal_to_its_caller() {
 #[test]
 fn signal_from_command_to_its_group_is_no_cancellation() {
     let cluster = Cluster::shared();
-    // The sender is the command, a descendant that lives on, or one that exits immediately.
+    // The sender is the command, or a descendant that lives on.
     let lasting = "sh -c 'trap \"\" TERM; kill 0; echo > sent; while [ -e sent ]; do sleep 0.05; done' &\n\
          until [ -e sent ]; do sleep 0.05; done";
     for (case, script, code, result) in [
@@ -432,7 +432,6 @@ fn signal_from_command_to_its_group_is_no_cancellation() {
         ("failure", "kill 0", 3, "failed"),
         ("fatal", "trap - TERM; kill 0", 143, "stopped"),
         ("lasting", lasting, 0, "success"),
-        ("brief", "sh -c 'kill 0'", 0, "success"),
         ("key", "trap : INT; kill -INT 0", 3, "stopped"),
     ] {
         let lock = format!("terminal/own-{case}");
@@ -442,6 +441,25 @@ fn signal_from_command_to_its_group_is_no_cancellation() {
         terminal.expect(&format!("<{code}> "));
         assert_eq!(result_of(&cluster, &lock), result, "{case}");
     }
+}
+
+#[test]
+fn signal_to_job_from_sender_that_has_exited_is_a_cancellation() {
+    let cluster = Cluster::shared();
+    let lock = "terminal/exited-sender";
+    let mut terminal = Terminal::with_shell(&cluster);
+    let script = format!("trap 'exit 0' TERM; echo $$ > pid; {IDLE}");
+    terminal.start_job(&format!("$OARLOCK run {lock} --"), &script);
+    let (job, _) = (terminal.pid("job"), terminal.pid("pid"));
+
+    // The suspension makes sure that the sender is gone before `oarlock run` looks for it.
+    kill_process(job, Signal::STOP).expect("the signal is sent");
+    let kill = format!("kill -TERM -{}", job.as_raw_pid());
+    assert!(Command::new("sh").args(["-c", &kill]).status().expect("sh starts").success());
+    kill_process(job, Signal::CONT).expect("the signal is sent");
+
+    eventually("the lock is released", || (!is_held(&cluster, lock)).then_some(()));
+    assert_eq!(result_of(&cluster, lock), "stopped");
 }
 
 #[test]
