@@ -2,9 +2,10 @@
 //!
 //! Every log entry costs an fsync and a round trip, whatever it carries, so one entry per command
 //! would limit throughput. The batcher timestamps each command with the lease clock when it arrives
-//! and queues it. Commands that arrive while entries are in flight share the next entry. If nothing
-//! is in flight, a command is proposed immediately, unless it is *deferrable*: a renewal, or an
-//! acquire that would only join a wait queue. Those may wait a few milliseconds for other commands.
+//! and queues it. If nothing is in flight, a command is proposed immediately, unless it is
+//! *deferrable*: a renewal, or an acquire that would only join a wait queue. Otherwise it may wait
+//! for other commands to share its entry, but only for a few milliseconds. Between distant nodes,
+//! many entries are therefore in flight, and a write still takes one round trip.
 //!
 //! # Leadership
 //!
@@ -46,14 +47,24 @@ use crate::clock::{self, LeaseClock};
 use crate::entry_size::{ENTRY_BYTES_MAX, command_bytes};
 use crate::transport::feature_levels;
 
-/// Maximum number of entries in flight. With only one, the leader's disk would be idle while it
-/// waits for the followers' responses.
-const ENTRIES_IN_FLIGHT_MAX: usize = 3;
+/// Maximum number of entries in flight. One entry per [`DEFERRAL_INTERVAL`] must fit into the longest
+/// round trip that the default timeouts allow, which is 250 ms.
+const ENTRIES_IN_FLIGHT_MAX: usize = 64;
 
-/// Minimum number of commands in an entry that is proposed while others are in flight. Each entry
-/// costs about 600 us of CPU over all nodes, so a smaller one would cost more than pipelining
-/// gains.
+/// No entry is proposed while this many bytes are in flight.
+const BYTES_IN_FLIGHT_MAX: usize = 3 * ENTRY_BYTES_MAX;
+
+/// With this many entries in flight, the next one always waits for [`DEFERRAL_INTERVAL`]. Either the
+/// nodes are far apart, and the wait is a small part of a round trip, or they are short of CPU time.
+const EAGER_ENTRIES_MAX: usize = 3;
+
+/// Number of commands that are worth an entry at once, although others are in flight. Each entry
+/// costs about 600 us of CPU over all nodes.
 const PIPELINED_ENTRY_COMMANDS_MIN: usize = 32;
+
+/// Minimum interval before a smaller entry while others are in flight. Within one zone, a commit is
+/// faster than this, and its completion sends the next entry. Across zones, it takes a few times as long.
+const PIPELINING_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Number of times the batcher yields before it proposes an entry, so that requests that are
 /// already in the socket buffers can join it. Each yield is a system call, so the batcher skips
@@ -140,33 +151,39 @@ struct PendingCommands {
     /// Estimated encoded size of `items`.
     bytes: usize,
     in_flight: usize,
+    bytes_in_flight: usize,
     last_proposed_at: Option<Instant>,
     /// Feature level of the log. It never decreases during a leadership.
     level: u16,
 }
 
 impl PendingCommands {
-    /// Returns the delay until the queued commands are proposed. `None` means that the batcher has
-    /// to wait for more commands or for an entry in flight to complete.
-    fn next_entry_after(&self) -> Option<Duration> {
-        if self.items.is_empty() || self.in_flight >= ENTRIES_IN_FLIGHT_MAX {
+    /// Returns the time that must pass between the last entry and that of the queued commands. `None`
+    /// means that the batcher has to wait for a command, or for an entry in flight to complete.
+    fn entry_interval(&self) -> Option<Duration> {
+        let is_pipeline_full =
+            self.in_flight >= ENTRIES_IN_FLIGHT_MAX || self.bytes_in_flight >= BYTES_IN_FLIGHT_MAX;
+        if self.items.is_empty() || is_pipeline_full {
             return None;
+        }
+
+        if self.in_flight >= EAGER_ENTRIES_MAX {
+            return Some(DEFERRAL_INTERVAL);
         }
         if self.items.len() >= PIPELINED_ENTRY_COMMANDS_MIN {
             return Some(Duration::ZERO);
         }
-
-        // These few commands are not worth a pipelined entry.
-        if self.in_flight > 0 {
-            return None;
+        if self.items.iter().all(|item| item.is_deferrable) {
+            return Some(DEFERRAL_INTERVAL);
         }
+        Some(if self.in_flight == 0 { Duration::ZERO } else { PIPELINING_INTERVAL })
+    }
 
-        if !self.items.iter().all(|item| item.is_deferrable) {
-            return Some(Duration::ZERO);
-        }
+    /// Like [`Self::entry_interval`], but returns the part of the interval that is left.
+    fn next_entry_after(&self) -> Option<Duration> {
+        let interval = self.entry_interval()?;
         let Some(last_proposed_at) = self.last_proposed_at else { return Some(Duration::ZERO) };
-        let elapsed = clock::now().saturating_duration_since(last_proposed_at);
-        Some(DEFERRAL_INTERVAL.saturating_sub(elapsed))
+        Some(interval.saturating_sub(clock::now().saturating_duration_since(last_proposed_at)))
     }
 
     /// Raises the log's feature level to the level that all members support, if that is higher.
@@ -460,16 +477,15 @@ impl Batcher {
             return Err(ProposeError::NotApplied(Alarm::LogBehind.detail()));
         }
 
+        let earlier_interval = pending.entry_interval();
         for ((command, reply), bytes) in commands.into_iter().zip(sizes) {
             pending.push(QueuedCommand { at, command, bytes, is_deferrable, reply });
         }
-        let delay = pending.next_entry_after();
-        let was_empty = pending.items.len() == count;
+        let interval = pending.entry_interval();
         drop(pending);
 
-        // Wake the task if an entry is due, or if it has yet to start the timer of a deferral.
-        // Without a delay, the commands wait for an entry in flight to complete.
-        if delay.is_some_and(|delay| delay.is_zero() || was_empty) {
+        // Otherwise the task already knows when the next entry is due.
+        if interval != earlier_interval {
             self.wake.notify_one();
         }
         Ok(())
@@ -490,6 +506,7 @@ impl Batcher {
             // with a single command suggests that there is only one client, so nothing would join.
             yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
 
+            let bytes = items.iter().map(|item| item.bytes).sum();
             // Each command keeps its own timestamp on the lease clock (`at`).
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
@@ -503,7 +520,8 @@ impl Batcher {
 
             // The loop does not wait for the commit, so that several entries can be in flight.
             let batcher = Arc::clone(&self);
-            let inflight = InflightEntry { batcher, leader, replies, proposed_at: clock::now() };
+            let inflight =
+                InflightEntry { batcher, leader, replies, bytes, proposed_at: clock::now() };
             let callback = Callback::new(move |result| inflight.complete(result));
             if !log.write(leader, entry, callback).await {
                 // Dropping the callback has notified the callers of this entry. Fail the queued
@@ -514,8 +532,8 @@ impl Batcher {
         }
     }
 
-    /// Waits for a notification, for at most `delay`, and then yields so that more commands
-    /// arrive.
+    /// Waits for a notification, for at most `delay`. If an entry is then due, yields so that more
+    /// commands can join it.
     async fn wait_for_commands(&self, delay: Option<Duration>, yields: usize) {
         let notified = self.wake.notified();
         match delay {
@@ -525,6 +543,9 @@ impl Batcher {
             }
         }
 
+        if lock(&self.pending).next_entry_after() != Some(Duration::ZERO) {
+            return;
+        }
         for _ in 0..yields {
             tokio::task::yield_now().await;
         }
@@ -551,9 +572,11 @@ impl Batcher {
                 .all(|item| item.command.level() <= pending.level.max(feature_levels::FIRST)),
             "the log's feature level must be raised before a command that needs it is proposed"
         );
+        let items = pending.take_entry();
         pending.in_flight += 1;
+        pending.bytes_in_flight += items.iter().map(|item| item.bytes).sum::<usize>();
         pending.last_proposed_at = Some(clock::now());
-        NextEntry::Due(leader, pending.take_entry())
+        NextEntry::Due(leader, items)
     }
 }
 
@@ -563,6 +586,7 @@ struct InflightEntry {
     batcher: Arc<Batcher>,
     leader: CommittedLeaderId,
     replies: Vec<Option<ReplySender>>,
+    bytes: usize,
     proposed_at: Instant,
 }
 
@@ -611,6 +635,7 @@ impl Drop for InflightEntry {
     fn drop(&mut self) {
         let mut pending = lock(&self.batcher.pending);
         pending.in_flight -= 1;
+        pending.bytes_in_flight -= self.bytes;
         let has_queued_commands = !pending.items.is_empty();
         drop(pending);
 

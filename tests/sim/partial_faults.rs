@@ -89,6 +89,35 @@ fn transfer_from_leader_that_accepts_no_connection_reports_its_successor() {
 }
 
 #[test]
+fn new_leader_serves_within_five_round_trips_although_its_follower_lacks_an_entry() {
+    const ROUND_TRIP_MS: u64 = 100;
+    let mut fixture = cluster_with_leader(LEADER);
+    let release = || Operation::Release { lease_id: LeaseId(1) }.into();
+    for _ in 0..200 {
+        fixture.run(&release());
+    }
+    let delay_ms = (ROUND_TRIP_MS / 2, ROUND_TRIP_MS / 2);
+    fixture.cluster.step(HEALING, &Step::PeerLatency { delay_ms });
+    idle(&mut fixture, 1_000);
+
+    fixture.cluster.step(HEALING, &Step::Cut(vec![(LEADER, 3)]));
+    fixture.run(&release());
+    let survival = Survival::Everything;
+    fixture.cluster.step(HEALING, &Step::Crash { node: LEADER, survival, away_ms: TIMEOUT_MS });
+
+    let leader_id =
+        |fixture: &Fixture| fixture.cluster.process(GATEWAY).service.leadership().leader_id;
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| leader_id(fixture) == Some(GATEWAY)));
+    // The new connection, the conflict, the missing entries, and `DetachAll` take a round trip each.
+    let mut waited_ms = 0;
+    while fixture.cluster.serving() != Some(GATEWAY) && waited_ms < TIMEOUT_MS {
+        fixture.cluster.tick();
+        waited_ms += 1;
+    }
+    assert!(waited_ms < 5 * ROUND_TRIP_MS, "{waited_ms} ms");
+}
+
+#[test]
 fn node_that_is_cut_off_rejects_a_new_wait_immediately() {
     for restarts in [false, true] {
         let mut fixture = cluster_with_leader(LEADER);

@@ -425,25 +425,59 @@ async fn commands_queued_behind_inflight_entry_share_next_entry() {
     }
 }
 
+impl Fixture {
+    /// Submits commands, and returns their entry and the time for which they have waited.
+    async fn propose(&mut self, commands: Vec<Command>) -> (ProposedEntry, Duration) {
+        let submitted_at = clock::now();
+        for command in commands {
+            self.batcher.submit(command, None).expect("the command is accepted");
+        }
+        (self.next().await, clock::now() - submitted_at)
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn pipelining_needs_minimum_batch_and_is_limited_to_three_entries() {
+async fn command_waits_for_milliseconds_and_not_for_the_entries_in_flight() {
     let mut fixture = Fixture::open().await;
-    let many = PIPELINED_ENTRY_COMMANDS_MIN as u128;
-    let _first = fixture.submit(release(0));
-    let first = fixture.next().await;
-    let _waiting = fixture.submit_many(1..many);
+    let (mut in_flight, mut waits_ms) = (Vec::new(), Vec::new());
+    for count in [1, 1, 32, 32, 1] {
+        let (entry, waited) = fixture.propose((0..count).map(release).collect()).await;
+        in_flight.push(entry);
+        waits_ms.push(waited.as_millis());
+    }
+    assert_eq!(waits_ms, [0, 2, 0, 5, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_shortens_the_wait_of_a_renewal_behind_an_entry_in_flight() {
+    let mut fixture = Fixture::open().await;
+    let _in_flight = fixture.propose(vec![release(0)]).await;
+    let _outcome = fixture.submit(Command::from(Operation::Renew { lease_id: LeaseId(1) }));
     fixture.assert_no_entry().await;
-    let _full = fixture.submit(release(many));
-    let second = fixture.next().await;
-    assert_eq!(second.entry.commands.len(), PIPELINED_ENTRY_COMMANDS_MIN);
-    let _more = fixture.submit_many(0..many);
-    let third = fixture.next().await;
-    let _too_many = fixture.submit_many(0..10 * many);
-    fixture.assert_no_entry().await;
-    second.complete();
-    let fourth = fixture.next().await;
-    assert_eq!(fourth.entry.commands.len(), 10 * PIPELINED_ENTRY_COMMANDS_MIN);
-    drop((first, third, fourth));
+    let (entry, waited) = fixture.propose(vec![release(2)]).await;
+    assert_eq!((entry.commands().len(), waited.as_millis()), (2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_in_flight_are_limited_in_number_and_bytes() {
+    let large = || {
+        let payload = || Payload::new(&vec![0; 64 * 1024]).expect("the payload is valid");
+        let messages = vec![Message { channel: payload(), body: payload() }; 8];
+        Command::from(Txn { ops: vec![], messages, holder: None })
+    };
+    for (command, entries_max) in [(release(0), 64), (large(), 12)] {
+        let mut fixture = Fixture::open().await;
+        let mut in_flight = Vec::new();
+        for _ in 0..entries_max {
+            in_flight.push(fixture.propose(vec![command.clone()]).await.0);
+        }
+
+        let _outcome = fixture.submit(release(1));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        fixture.assert_no_entry().await;
+        in_flight.remove(0).complete();
+        assert_eq!(fixture.next().await.commands(), [&release(1)]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -51,9 +51,11 @@ impl RaftReplicator {
                 self.await_feature_levels().await;
             }
 
-            match self.batcher.begin(leader, base, level).await {
+            // Each of these takes a round trip, and neither depends on the other.
+            let detaching = self.batcher.begin(leader, base, level);
+            let (detached, ()) = tokio::join!(detaching, self.check_hashes_before_serving());
+            match detached {
                 Ok(Ok(_)) => {
-                    self.check_hashes_before_serving().await;
                     self.batcher.open(leader);
                     return;
                 }

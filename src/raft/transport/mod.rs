@@ -33,6 +33,7 @@ mod append_pacing;
 mod append_timeout;
 mod channel;
 pub(crate) mod cluster_query;
+mod conflict_hint;
 mod connection;
 pub mod feature_levels;
 pub mod foreign_cluster;

@@ -339,7 +339,8 @@ where
         }
 
         // A conflict needs a previous entry, so no correct follower reports one without it.
-        response.into_raft(append.prev, append.last).ok_or_else(|| {
+        let hint = || network.channels.log_end.hint(append.acknowledged.vote);
+        response.into_raft(append.prev, append.last, hint).ok_or_else(|| {
             broken(&io::Error::other("the peer reported a conflict at the start of the log"))
         })
     }
@@ -420,6 +421,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
 
         match response.await.map_err(|error| unreachable(&error))? {
             Response::Vote(response) => {
+                self.channels.log_end.record(vote, response.last_log_id);
                 // The voter has synced this vote. If it ever lacks it, its disk was reverted.
                 if response.vote_granted {
                     self.local.verifier.memory.voted(self.target, vote);

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::transport::append_timeout::AppendTimeout;
 use crate::transport::channel::PeerChannel;
+use crate::transport::conflict_hint::LogEndAtElection;
 use crate::transport::feature_levels::{self, LEVEL_OF_REPORTS};
 use crate::transport::forward_batch::{self, ForwardBatch};
 use crate::transport::local_node::LocalNode;
@@ -43,6 +44,7 @@ pub(super) struct PeerChannels {
     pub(super) control: Arc<PeerChannel>,
     pub(super) snapshot: PeerChannel,
     pub(super) append_timeout: AppendTimeout,
+    pub(super) log_end: LogEndAtElection,
     /// Each running snapshot transfer holds a clone, so the reference count reveals the transfers.
     pub(super) snapshot_transfers: Arc<()>,
     batch: ForwardBatch,
@@ -155,6 +157,7 @@ impl Peers {
                 control: Arc::new(self.new_channel(id, address, Purpose::Control)),
                 snapshot: self.new_channel(id, address, Purpose::Snapshot),
                 append_timeout: AppendTimeout::default(),
+                log_end: LogEndAtElection::default(),
                 snapshot_transfers: Arc::default(),
                 batch: ForwardBatch::default(),
             })

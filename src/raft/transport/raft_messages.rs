@@ -5,7 +5,7 @@
 //! is positional, so variants and fields must never be reordered.
 
 use oarlock_storage::types::{LogEntry, LogId, TypeConfig, Vote};
-use openraft::raft::{self, AppendEntriesRequest, AppendError, AppendResult};
+use openraft::raft::{self, AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 use serde::{Deserialize, Serialize};
 
 /// A candidate's request for a vote or a pre-vote.
@@ -113,16 +113,20 @@ impl From<AppendResult<TypeConfig>> for AppendResponse {
 
 impl AppendResponse {
     /// Converts the response to a request that carried the entries after `prev` up to `last`.
-    /// Returns `None` for a conflict at the start of the log, which no correct follower reports.
+    /// `hint` is called after a conflict. Returns `None` for a conflict at the start of the log, which
+    /// no correct follower reports.
     pub(super) fn into_raft(
         self,
         prev: Option<LogId>,
         last: Option<LogId>,
+        hint: impl FnOnce() -> Option<ConflictHint<TypeConfig>>,
     ) -> Option<AppendResult<TypeConfig>> {
         match self {
             Self::Success => Some(Ok(last)),
             Self::PartialSuccess(matching) => Some(Ok(matching)),
-            Self::Conflict => prev.map(|log_id| Err(AppendError::Conflict { log_id, hint: None })),
+            Self::Conflict => {
+                prev.map(|log_id| Err(AppendError::Conflict { log_id, hint: hint() }))
+            }
             Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
         }
     }

@@ -19,7 +19,7 @@ pub(crate) const SETTLED_AT_MS: u64 = 4_000;
 /// The deadline of a Redis command, which is the shortest of all protocols.
 const DEADLINE_MS: u64 = 1_800;
 
-/// The time for the links of the client, and for the steps of the simulation.
+/// The time for the links of the client, for batching, and for the steps of the simulation.
 const OVERHEAD_MS: u64 = 30;
 
 /// The interval at which the latency rises or falls by a step.
@@ -98,7 +98,7 @@ impl Conditions {
 
     /// Whether several clients can take turns with reading and writing one key within their deadline.
     pub(crate) fn is_fast(self) -> bool {
-        self.write_ms_max() < DEADLINE_MS / 6
+        self.write_ms_max() < DEADLINE_MS / 9
     }
 
     pub(crate) fn round_trip_ms_max(self) -> u64 {
@@ -117,11 +117,11 @@ impl Conditions {
         2 * self.latency_ms
     }
 
-    /// Returns the time limit of a plain write at a follower. It is forwarded, waits for the log
-    /// entry in flight, and is then committed. Each entry can wait for a sync in progress.
+    /// Returns the time limit of a plain write at a follower. It is forwarded, and then committed. Its
+    /// entry can wait for a sync in progress, but not for the entries in flight.
     pub(crate) fn write_ms_max(self) -> u64 {
         let commit_ms = self.round_trip_ms_max() + 2 * self.sync_ms;
-        self.round_trip_ms_max() + 2 * commit_ms + OVERHEAD_MS
+        self.round_trip_ms_max() + commit_ms + OVERHEAD_MS
     }
 
     /// Whether a request that is sent now may arrive while its node is paused, or before that node
