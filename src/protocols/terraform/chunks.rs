@@ -1,7 +1,7 @@
 //! Splits a state that does not fit into one payload. Each chunk is the payload of a dedicated
 //! lock, and the state's own payload becomes a manifest: `parts <id> <count>`.
 //!
-//! Chunks are first written one by one with a TTL, so that a node failure leaves nothing behind.
+//! Chunks are first written with a TTL, so that a node failure leaves nothing behind.
 //! A final transaction writes the manifest, removes the TTLs, and deletes the chunks of the
 //! previous state. The new state therefore becomes visible atomically.
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::StatusCode;
 use oarlock_core::command::{Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
 use oarlock_core::ids::{LockName, Owner, Payload, Token};
+use oarlock_core::limits::{PAYLOAD_BYTES_MAX, TRANSACT_BYTES_MAX};
 use oarlock_core::named::HolderId;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
@@ -25,8 +26,8 @@ use crate::net::owner::{owner, with_subject};
 
 /// TTL of an uploaded chunk until its state is committed.
 const CHUNK_TTL_MS: u64 = 10 * 60 * 1_000;
-/// Limits each read to 1 MiB.
-const CHUNKS_PER_READ: usize = 16;
+/// Number of chunks that one request to the leader reads or writes: as many as fit into a transaction.
+const CHUNKS_PER_REQUEST: usize = TRANSACT_BYTES_MAX / PAYLOAD_BYTES_MAX;
 /// Number of attempts to read a chunked state while other clients keep replacing it.
 const READ_ATTEMPTS_MAX: usize = 5;
 
@@ -179,7 +180,7 @@ impl Backend<'_> {
 
             let mut compressed = Vec::new();
             let mut chunks_read = 0;
-            for batch in names.chunks(CHUNKS_PER_READ) {
+            for batch in names.chunks(CHUNKS_PER_REQUEST) {
                 for chunk in self.payloads(batch).await? {
                     chunks_read += 1;
                     compressed.extend_from_slice(chunk.as_bytes());
@@ -215,27 +216,29 @@ impl Backend<'_> {
         Ok(payloads)
     }
 
-    /// Stores one chunk of an uncommitted state, with a TTL.
-    async fn upload_chunk(
+    /// Stores chunks of an uncommitted state in one transaction, with a TTL.
+    async fn upload_chunks(
         &self,
-        name: &LockName,
-        chunk: &Payload,
+        chunks: &[(LockName, Payload)],
         writer: &Owner,
     ) -> Result<(), TerraformError> {
-        // The TTL removes the chunk if its state is never committed.
+        // The TTL removes the chunks if their state is never committed.
         let ttl = PayloadTtl::new(CHUNK_TTL_MS).map(NewTtl::Ms)?;
-        let lease_id = self.service.mint_lease_id();
-        let put = Put { lease_id, owner: writer.clone(), payload: chunk.clone(), ttl };
+        let lease_ids: Vec<_> = chunks.iter().map(|_| self.service.mint_lease_id()).collect();
 
         // Include the Terraform lock and use its holder as the owner, so that a freeze does not
         // block the upload: current holders may continue during a freeze.
-        let names = [self.lock.clone(), name.clone()];
+        let names =
+            chunks.iter().map(|(name, _)| name).chain([&self.lock]).cloned().collect::<Vec<_>>();
         let result = self.service.change(self.request, names, |keys, changes| {
             let owner = match view(keys, &self.lock) {
                 KeyView::Held { owner, .. } => owner.clone(),
                 KeyView::Free | KeyView::Other(_) => writer.clone(),
             };
-            changes.insert(name.clone(), Mutation::Put(Put { owner, ..put.clone() }));
+            for ((name, chunk), &lease_id) in chunks.iter().zip(&lease_ids) {
+                let put = Put { lease_id, owner: owner.clone(), payload: chunk.clone(), ttl };
+                changes.insert(name.clone(), Mutation::Put(put));
+            }
             Ok(())
         });
         result.await
@@ -318,9 +321,9 @@ impl Backend<'_> {
         // `anonymous` owns them only if the lock has no holder.
         let mut uploaded = Vec::new();
         let upload = async {
-            for (name, chunk) in &chunks {
-                self.upload_chunk(name, chunk, anonymous).await?;
-                uploaded.push(name.clone());
+            for batch in chunks.chunks(CHUNKS_PER_REQUEST) {
+                self.upload_chunks(batch, anonymous).await?;
+                uploaded.extend(batch.iter().map(|(name, _)| name.clone()));
             }
             service.change(request, [lock.clone(), state.clone()], commit).await
         };

@@ -236,6 +236,19 @@ fn noise(length: usize) -> String {
     std::iter::repeat_with(next).take(length).collect()
 }
 
+#[tokio::test(start_paused = true)]
+async fn large_state_is_uploaded_in_one_commit_per_mebibyte() {
+    let commit = std::time::Duration::from_millis(100);
+    let solo = single_node::SingleNode::new();
+    let node = Node(Terraform::new(single_node::serve(&solo)));
+    solo.delay_commits(commit);
+
+    // This compresses to 1.1 MiB. The last commit replaces the state.
+    let started_at = tokio::time::Instant::now();
+    assert_eq!(node.send("POST", NAME, noise(1_500_000)).await.0, 200);
+    assert_eq!(started_at.elapsed(), 3 * commit);
+}
+
 #[tokio::test]
 async fn chunks_of_large_state_are_deleted_with_it() {
     use oarlock_service::rpc::messages::{Query, REQUEST_DEADLINE, ResponseBody, RpcRequest};
