@@ -178,7 +178,7 @@ fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
     assert!(team.run_expecting(2, &["thaw", "--plan", plan]).contains("no scheduled freeze"));
     team.run_expecting(0, &["freeze", "prod/", "--from", &at(1_800), "--until", &until]);
     eventually("a command learns of the next freeze", || {
-        let printed = team.run_expecting(0, &["run", "prod/web", "--", "sleep", "0.5"]);
+        let printed = team.run_expecting(0, &["run", "prod/web", "--", "sleep", "1.5"]);
         printed.contains("prod/ will be frozen from ").then_some(())
     });
     let zone = team.run_expecting(

@@ -21,6 +21,9 @@ use crate::cli::{CliError, note};
 
 /// Lead time within which `oarlock run` warns about a scheduled freeze.
 const WARNING_LEAD_TIME: SignedDuration = SignedDuration::from_hours(1);
+/// Time for which a command runs before that warning is looked up. The lookup takes the client's only
+/// connection, so the release of a shorter command would have to open another one.
+const WARNING_DELAY: Duration = Duration::from_secs(1);
 
 // The flags of `oarlock freeze` that schedule a freeze for a later time or repeat it weekly.
 #[derive(Debug, Args)]
@@ -157,6 +160,8 @@ fn parse_time(
 /// Prints a warning if a scheduled freeze of `lock` starts soon. Current holders are not affected
 /// by it.
 pub(crate) async fn warn_of_next(client: Client, lock: String) {
+    tokio::time::sleep(WARNING_DELAY).await;
+
     // Errors are ignored, because earlier releases do not support freezes.
     let Ok(Freezes { plans, .. }) = client.freezes_over(&lock).await else { return };
 
