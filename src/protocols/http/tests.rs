@@ -15,6 +15,7 @@ mod dry_run;
 mod edits;
 mod endpoints;
 mod failures;
+mod fast_events;
 mod feature_level;
 mod force_release;
 mod freezes;

@@ -33,6 +33,8 @@ pub(crate) struct RawRequest<'a> {
     /// The `Oarlock-Call` header. On a multiplexed connection, the response to a numbered request
     /// may be sent out of order.
     pub(crate) number: Option<usize>,
+    /// Whether this is an acquire whose client accepts server-sent events.
+    pub(crate) wants_events: bool,
     pub(crate) body: &'a [u8],
     /// The length of the whole request. The buffer may contain another request after it.
     pub(crate) length: usize,
@@ -89,6 +91,7 @@ impl<'a> RawRequest<'a> {
         let mut cluster_id = None;
         let mut number = None;
         let mut content_length = None;
+        let mut wants_events = false;
         // If a header whose value is needed is repeated or malformed, the request is left to hyper.
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
@@ -104,11 +107,13 @@ impl<'a> RawRequest<'a> {
                 // On a multiplexed connection, a numbered request may get its response out of
                 // order.
                 12 if is("oarlock-call") => set_once(&mut number, parse_decimal(header.value)?)?,
-                // The fast path implements only persistent connections, and no event streams.
+                // The fast path implements only persistent connections.
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {
                     return None;
                 }
-                6 if is("accept") && value()?.contains(sse::EVENT_STREAM) => return None,
+                6 if is("accept") && value()?.contains(sse::EVENT_STREAM) => {
+                    wants_events = kind == FastPathOp::Acquire;
+                }
                 // On a GET, this header may be the only sign of a browser. Browser requests must go
                 // through the checks in `net::csrf`.
                 15 if is("accept-language") && kind == FastPathOp::Inspect => return None,
@@ -137,6 +142,7 @@ impl<'a> RawRequest<'a> {
             idempotency_key,
             cluster_id,
             number,
+            wants_events,
             body,
             length,
         })
@@ -162,6 +168,11 @@ impl OwnedRequest {
     /// Removes the first request from the buffer, if it is a complete fast path request.
     pub(crate) fn take(buffer: &mut BytesMut) -> Result<Self, FastPathMiss> {
         let raw = RawRequest::parse(buffer)?;
+        // An event stream would block all other responses of a multiplexed connection.
+        if raw.wants_events {
+            return Err(FastPathMiss::Other);
+        }
+
         let RawRequest { kind, number, length, .. } = raw;
         let argument = raw.argument.to_owned();
         let authorization = raw.authorization.map(str::to_owned);
@@ -193,6 +204,7 @@ impl OwnedRequest {
             idempotency_key: self.idempotency_key.as_deref(),
             cluster_id: self.cluster_id.as_deref(),
             number: self.number,
+            wants_events: false,
             body: &self.body,
             length: self.length,
         }
@@ -287,7 +299,6 @@ mod tests {
             "content-length: 2\r\nexpect: 100-continue\r\n",
             "content-length: 2\r\nconnection: close\r\n",
             "content-length: 2\r\nconnection: upgrade\r\nupgrade: h2c\r\n",
-            "content-length: 2\r\naccept: text/event-stream\r\n",
             "content-length: 2\r\nauthorization: a\r\nauthorization: b\r\n",
             "content-length: 2\r\nidempotency-key: a\r\nidempotency-key: a\r\n",
             "content-length: 2\r\nidempotency-key: \u{e9}\r\n",

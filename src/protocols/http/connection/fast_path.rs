@@ -22,6 +22,7 @@ use axum::response::IntoResponse as _;
 use http_body_util::{BodyExt as _, Collected};
 use oarlock_observe::date;
 use oarlock_observe::stopwatch::Stopwatch;
+use oarlock_service::access::caller::Caller;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 
 use super::closing::{close_and_drain, is_last_response};
@@ -93,24 +94,21 @@ impl FastPath<'_> {
             };
             let request_length = request.length;
 
-            // Mark the connection as busy, which exempts it from the idle timeout and from
-            // eviction. Keep reading while the request runs, to detect that its client has
-            // disconnected.
+            // Mark the connection as busy, which exempts it from the idle timeout and from eviction.
             self.app.client.start_request();
             self.app.client.turn().take_for_request().await;
-            let result = {
-                // No other request shares the connection, so a waiting acquire blocks nothing.
-                let may_wait = true;
-                let handler = pin!(handle_request(self.app, self.peer, &request, may_wait));
-                unless_abandoned(handler, |context| self.stream.poll_abandoned(context)).await
+            output.clear();
+            let must_close = if request.wants_events {
+                // Boxed to keep the task of an idle connection small.
+                Box::pin(self.respond_with_events(&request, &mut output)).await?
+            } else {
+                self.respond(&request, &mut output).await
             };
             // The client has disconnected, so nobody would read a response. The connection closes,
             // and need not be marked as idle again.
-            let Some(result) = result else { return Ok(NextMode::Closed) };
+            let Some(must_close) = must_close else { return Ok(NextMode::Closed) };
             self.app.client.end_request();
 
-            output.clear();
-            let must_close = self.write(result, &mut output).await;
             send(self.stream, &output).await?;
             if must_close {
                 Box::pin(close_and_drain(self.stream)).await?;
@@ -124,6 +122,31 @@ impl FastPath<'_> {
             let stray_bytes = input.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
             input.drain(..stray_bytes);
         }
+    }
+
+    /// Runs a request, and encodes its response into `output`. Returns whether the connection must close
+    /// after it, or `None` if the client has disconnected.
+    async fn respond(&mut self, request: &RawRequest<'_>, output: &mut Vec<u8>) -> Option<bool> {
+        // No other request shares the connection, so a waiting acquire blocks nothing.
+        let may_wait = true;
+        let result = {
+            let handler = pin!(handle_request(self.app, self.peer, request, may_wait));
+            self.while_connected(handler).await?
+        };
+        Some(self.write(result, output).await)
+    }
+
+    /// Runs a step of a request, and keeps reading meanwhile. Returns `None` if the client disconnects.
+    pub(super) async fn while_connected<F: Future>(
+        &mut self,
+        step: Pin<&mut F>,
+    ) -> Option<F::Output> {
+        unless_abandoned(step, |context| self.stream.poll_abandoned(context)).await
+    }
+
+    /// Whether the connection must close after the current response.
+    pub(super) fn must_close(&self, is_error: bool) -> bool {
+        self.closing.load(Ordering::Acquire) || is_last_response(self.app, is_error)
     }
 
     /// Selects the next mode for input that does not start with a fast path request, and puts the
@@ -161,9 +184,12 @@ impl FastPath<'_> {
     }
 
     /// Encodes a response into `output`. Returns whether the connection must close after it.
-    async fn write(&self, result: Result<JsonResponse, ApiError>, output: &mut Vec<u8>) -> bool {
-        let must_close =
-            self.closing.load(Ordering::Acquire) || is_last_response(self.app, result.is_err());
+    pub(super) async fn write(
+        &self,
+        result: Result<JsonResponse, ApiError>,
+        output: &mut Vec<u8>,
+    ) -> bool {
+        let must_close = self.must_close(result.is_err());
         match result {
             Ok(response) => {
                 output.extend_from_slice(response.status_line());
@@ -207,8 +233,15 @@ pub(crate) async fn write_error(
     must_close
 }
 
-/// Appends the headers that all responses have, and the body.
+/// Appends the end of the head, and a body of known size.
 fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
+    write_number_header("content-length", body.len(), output);
+    finish_head(app, must_close, output);
+    output.extend_from_slice(body);
+}
+
+/// Appends the headers that all responses have, and the empty line.
+pub(super) fn finish_head(app: &App, must_close: bool, output: &mut Vec<u8>) {
     if let Some(id) = app.announced_cluster_id() {
         write_header("oarlock-cluster", id.as_bytes(), output);
     }
@@ -218,9 +251,7 @@ fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
     if must_close {
         output.extend_from_slice(b"connection: close\r\n");
     }
-    write_number_header("content-length", body.len(), output);
     let _ = write!(output, "date: {}\r\n\r\n", date::now());
-    output.extend_from_slice(body);
 }
 
 pub(crate) fn write_number_header(name: &str, number: impl itoa::Integer, output: &mut Vec<u8>) {
@@ -243,13 +274,8 @@ pub(crate) async fn handle_request(
 ) -> Result<JsonResponse, ApiError> {
     let stopwatch = Stopwatch::start();
     let route = request.kind.route();
-    let credentials = credentials::credentials(request.authorization, Some(peer));
-    // Only parsed above the rate quota, which the retry of a known acquire may exceed.
-    let ids = async { acquire_ids::of_body(request.body, request.idempotency_key) };
-
-    let result = match auth::authorize(app, route, &request.method, credentials, ids).await {
+    let result = match authorize(app, peer, request).await {
         Err(error) => Err(error),
-        // The cluster requires no credentials.
         Ok(None) => validate_and_dispatch(app, request, may_wait).await,
         Ok(Some(caller)) => {
             // Only this branch holds a copy of `app`. Without the box, that copy would add to the
@@ -265,6 +291,18 @@ pub(crate) async fn handle_request(
     };
     app.service.observer().answered(route.pattern, status, stopwatch.time());
     result
+}
+
+/// Returns the caller of a request, or `None` if the cluster requires no credentials.
+pub(super) async fn authorize(
+    app: &App,
+    peer: &Peer,
+    request: &RawRequest<'_>,
+) -> Result<Option<Caller>, ApiError> {
+    let credentials = credentials::credentials(request.authorization, Some(peer));
+    // Only parsed above the rate quota, which the retry of a known acquire may exceed.
+    let ids = async { acquire_ids::of_body(request.body, request.idempotency_key) };
+    auth::authorize(app, request.kind.route(), &request.method, credentials, ids).await
 }
 
 async fn validate_and_dispatch(

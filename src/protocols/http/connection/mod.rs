@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The hot requests are acquire, release, renew and inspect. A connection starts on the fast path,
-//! which parses and responds to them without the overhead of hyper and axum. It leaves the fast
-//! path at most once and never returns:
+//! which parses and responds to them without the overhead of hyper and axum. `fast_events` adds the
+//! event stream of a waiting acquire. A connection leaves the fast path at most once and never returns:
 //!
 //! - A request for `/v1/calls` with `Upgrade: oarlock-calls` switches to `multiplexed`.
 //! - The HTTP/2 preface switches to `http2_path`, if a mounted protocol needs it.
@@ -24,6 +24,7 @@
 //! `closing` decides which response is the last one of its connection.
 
 mod closing;
+mod fast_events;
 mod fast_parser;
 mod fast_path;
 mod http2_path;

@@ -120,7 +120,7 @@ pub(crate) async fn dispatch(
 }
 
 /// The axum handler of the fast path operations. It also supports what the fast path does not:
-/// query parameters, dry runs and event streams. The path is validated before the body is read.
+/// query parameters and dry runs. The path is validated before the body is read.
 pub(crate) async fn dispatch_routed(
     operation: FastPathOp,
     mut request: ApiRequest,
@@ -147,7 +147,9 @@ pub(crate) async fn dispatch_routed(
             JsonResponse::ok(dry_run::acquire(app, lock, body).await?)
         }
         FastPathTarget::Acquire(lock) if sse::is_requested(request.headers()) => {
-            return locks::acquire_with_events(app, lock, idempotency_key, body).await;
+            return Ok(locks::acquire_with_events(app, lock, idempotency_key, body)
+                .await?
+                .into_response());
         }
         // `may_wait` lets an acquire queue for its `wait_ms`, which would otherwise be ignored.
         target => {

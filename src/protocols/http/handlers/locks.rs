@@ -1,13 +1,13 @@
 //! Acquires, inspects, lists and force-releases locks, and checks fencing tokens.
 
 use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse, Response};
 use oarlock_client::stream::Why;
 use oarlock_client::wire::{self, WithTerms};
 use oarlock_core::command::{ForceTarget, LEVEL_OF_WAITER_REMOVAL};
 use oarlock_core::ids::{LockName, Reason, Token};
 use oarlock_core::limits;
-use oarlock_core::outcome::Outcome;
+use oarlock_core::outcome::{Grant, Outcome};
 use oarlock_core::time::LockDelay;
 use oarlock_crypto::hex;
 use oarlock_service::identity::accounts::Resource;
@@ -17,7 +17,7 @@ use oarlock_service::rpc::typed;
 use serde::Serialize;
 
 use super::acquire_result::AcquireContext;
-use super::wait::{self, Wait};
+use super::wait::{Wait, WaitEvents};
 use super::{acquire_result, command};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -109,23 +109,43 @@ fn can_move_to_dedicated_connection(
         && app.caller().quota(Resource::Waiting).is_none()
 }
 
-/// Acquires one lock and streams the queue positions, then the lease, as server-sent events. A
-/// background request does not wait, so it gets an ordinary JSON response.
+/// The response to an acquire whose client accepts server-sent events.
+pub(crate) enum EventsResponse {
+    /// The queue positions, and then the lease.
+    Events(Box<WaitEvents<Box<Grant>, translate::WithHolder<wire::Lease>>>),
+    /// A background request does not wait, so it gets an ordinary response.
+    Json(JsonResponse),
+}
+
+impl IntoResponse for EventsResponse {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Events(events) => events.into_response(),
+            Self::Json(response) => response.into_response(),
+        }
+    }
+}
+
+/// Acquires one lock for a client that accepts server-sent events.
 pub(crate) async fn acquire_with_events(
     app: &App,
     lock: LockName,
     idempotency_key: Option<&str>,
     body: &[u8],
-) -> Result<Response, ApiError> {
+) -> Result<EventsResponse, ApiError> {
     let params: WithTerms<wire::AcquireRequest> = body::parse(body)?;
     if params.terms.background == Some(true) {
         // An event stream has its own connection.
         let may_wait = true;
-        return Ok(acquire(app, lock, may_wait, idempotency_key, body).await?.into_response());
+        // Boxed to keep this future small: few requests are queued in the background.
+        let response = Box::pin(acquire(app, lock, may_wait, idempotency_key, body)).await?;
+        return Ok(EventsResponse::Json(response));
     }
 
     let acquire = command::one(app, lock, params, idempotency_key).await?;
-    wait::respond(Wait::one(app, acquire), |grant, now| translate::named_lease(grant, now))
+    let events =
+        WaitEvents::new(Wait::one(app, acquire), |grant, now| translate::named_lease(grant, now))?;
+    Ok(EventsResponse::Events(Box::new(events)))
 }
 
 /// Returns the JSON of a lock with its holders, waiters and freezes.

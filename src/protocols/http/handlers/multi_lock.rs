@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::acquire_result::AcquireContext;
 use super::holder_fields::{self, LeaseFields};
-use super::wait::{self, Wait};
+use super::wait::{Wait, WaitEvents};
 use super::{acquire_result, command, sse};
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
@@ -33,7 +33,7 @@ pub(crate) async fn acquire(mut request: ApiRequest) -> Result<Response, ApiErro
     // A background request does not wait, so it has no progress to stream.
     if sse::is_requested(request.headers()) && !is_background {
         let wait = Wait::many(&request.app, acquire);
-        return wait::respond(wait, |grants, now| leases_of(grants, now));
+        return Ok(WaitEvents::new(wait, |grants, now| leases_of(grants, now))?.into_response());
     }
 
     let context = AcquireContext::of(&acquire);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
+use axum::http::header::{ACCEPT, HeaderValue};
 use axum::http::{HeaderMap, Response as HttpResponse, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
@@ -21,6 +21,9 @@ use crate::http::app::App;
 use crate::net::http::{encode, typed_response};
 
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
+/// The headers of an event stream, besides its type. Without the second one, nginx buffers the events.
+pub(crate) const STREAM_HEADERS: [(&str, &str); 2] =
+    [("cache-control", "no-store"), ("x-accel-buffering", "no")];
 /// Interval of keep-alive comments in an idle stream. They detect dead clients and prevent proxies
 /// from closing the connection.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -99,8 +102,8 @@ where
     let mut response = typed_response(StatusCode::OK, EVENT_STREAM, Body::from_stream(frames));
     response.extensions_mut().insert(StreamMarker);
     let headers = response.headers_mut();
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // Without this header, nginx buffers the events.
-    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    for (name, value) in STREAM_HEADERS {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
     response
 }

@@ -21,6 +21,7 @@ use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::reads::duplicates::DedupKey;
+use oarlock_service::gateway::streams::StreamPermit;
 use oarlock_service::gateway::streams::queue_positions::QueueSnapshot;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::typed;
@@ -131,17 +132,23 @@ impl<T> Wait<T> {
         Self { app: app.clone(), dedup_key, result, trackers, requested_ids, has_started: false }
     }
 
+    /// Starts the acquire, and returns its result if that arrives within [`FIRST_EVENT_DELAY`]. Such an
+    /// acquire never subscribes to queue positions. Later calls return `None` at once.
+    async fn early_result(&mut self) -> Option<AcquireResult<T>> {
+        if std::mem::replace(&mut self.has_started, true) {
+            return None;
+        }
+        if let Ok(result) = tokio::time::timeout(FIRST_EVENT_DELAY, &mut self.result).await {
+            return Some(self.finish(result));
+        }
+        self.subscribe_to_positions();
+        None
+    }
+
     /// Waits until the acquire completes, its position changes or a keep-alive is due.
     pub(crate) async fn step(&mut self, ping_interval: Duration) -> WaitStep<T> {
-        // An acquire that completes quickly never subscribes to queue positions.
-        if !self.has_started {
-            self.has_started = true;
-            tokio::select! {
-                biased;
-                result = &mut self.result => return self.finish(result),
-                () = tokio::time::sleep(FIRST_EVENT_DELAY) => {}
-            }
-            self.subscribe_to_positions();
+        if let Some(result) = self.early_result().await {
+            return WaitStep::Finished(Box::new(result));
         }
 
         // The timer is outside the loop, so that snapshots without a change do not postpone it.
@@ -150,7 +157,7 @@ impl<T> Wait<T> {
         loop {
             tokio::select! {
                 biased;
-                result = &mut self.result => return self.finish(result),
+                result = &mut self.result => return WaitStep::Finished(Box::new(self.finish(result))),
                 (index, snapshot) = next_snapshot(&mut self.trackers) => {
                     if let Some(event) = self.on_snapshot(index, &snapshot) {
                         return WaitStep::Queued(Box::new(event));
@@ -177,9 +184,8 @@ impl<T> Wait<T> {
         self.trackers[index].event(&self.app, snapshot)
     }
 
-    fn finish(&self, result: AcquireResult<T>) -> WaitStep<T> {
-        let result = result.map_err(|error| error.with_feature_level(&self.app.service));
-        WaitStep::Finished(Box::new(result))
+    fn finish(&self, result: AcquireResult<T>) -> AcquireResult<T> {
+        result.map_err(|error| error.with_feature_level(&self.app.service))
     }
 
     /// If this acquire is a retry, switches to the lease ids of the original request, under which
@@ -253,25 +259,47 @@ async fn next_snapshot(trackers: &mut [PositionTracker]) -> (usize, Arc<QueueSna
     futures_util::future::select_all(changes).await.0
 }
 
-/// Builds the event stream of an acquire. `granted` produces the data of the `granted` event.
-pub(crate) fn respond<T: Send + 'static, B: Serialize + 'static>(
+/// The events of an acquire that has not started yet, or is still waiting.
+pub(crate) struct WaitEvents<T, B> {
     wait: Wait<T>,
+    /// Produces the data of the `granted` event.
     granted: fn(&T, LeaseTime) -> B,
-) -> Result<Response, ApiError> {
-    let service = &wait.app.service;
-    let permit = service.stream_permit(wait.app.caller())?;
-    Ok(sse::respond(permit, Some(wait), move |wait| async move {
-        // The state is `None` after the result has been sent, which closes the stream.
-        let mut wait = wait?;
-        Some(match wait.step(sse::PING_INTERVAL).await {
-            WaitStep::Queued(event) => (sse::event("queued", None, &event), Some(wait)),
-            WaitStep::Ping => (sse::ping(), Some(wait)),
-            WaitStep::Finished(result) => match *result {
-                Ok((grant, now)) => (sse::event("granted", None, &granted(&grant, now)), None),
-                Err(error) => (error_event(&error), None),
-            },
+    permit: StreamPermit,
+}
+
+impl<T: Send + 'static, B: Serialize + 'static> WaitEvents<T, B> {
+    /// Fails if the node or the caller has too many streams.
+    pub(crate) fn new(wait: Wait<T>, granted: fn(&T, LeaseTime) -> B) -> Result<Self, ApiError> {
+        let permit = wait.app.service.stream_permit(wait.app.caller())?;
+        Ok(Self { wait, granted, permit })
+    }
+
+    /// Starts the acquire. If it ends before a position is reported, returns the only event of the stream.
+    pub(crate) async fn only_event(&mut self) -> Option<Bytes> {
+        let result = self.wait.early_result().await?;
+        Some(last_event(result, self.granted))
+    }
+
+    /// Returns a response that streams the remaining events.
+    pub(crate) fn into_response(self) -> Response {
+        let Self { wait, granted, permit } = self;
+        sse::respond(permit, Some(wait), move |wait| async move {
+            // The state is `None` after the result has been sent, which closes the stream.
+            let mut wait = wait?;
+            Some(match wait.step(sse::PING_INTERVAL).await {
+                WaitStep::Queued(event) => (sse::event("queued", None, &event), Some(wait)),
+                WaitStep::Ping => (sse::ping(), Some(wait)),
+                WaitStep::Finished(result) => (last_event(*result, granted), None),
+            })
         })
-    }))
+    }
+}
+
+fn last_event<T, B: Serialize>(result: AcquireResult<T>, granted: fn(&T, LeaseTime) -> B) -> Bytes {
+    match result {
+        Ok((grant, now)) => sse::event("granted", None, &granted(&grant, now)),
+        Err(error) => error_event(&error),
+    }
 }
 
 /// Encodes an error as a `refused` event.
