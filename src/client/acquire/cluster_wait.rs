@@ -30,7 +30,7 @@ use crate::stream::Place;
 use crate::transport::backoff::{Backoff, retry_after};
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, is_event_stream,
+    AttemptError, HttpConnection, RawResponse, SendState, accepting_events, is_event_stream,
 };
 use crate::transport::event_stream::{EventStream, StreamError};
 use crate::transport::hedge::{
@@ -446,7 +446,7 @@ impl Client {
         context: &AttemptContext,
     ) -> Result<WaitStart, AttemptError> {
         let (connection, response) =
-            self.send_and_read_head(request, ConnectionPurpose::Events, context).await?;
+            self.send_and_read_head(request, || accepting_events(request.head()), context).await?;
         if is_event_stream(&response) {
             let events = EventStream::new(response.into_body());
             return Ok(WaitStart::Streaming(Box::new((connection, events))));
@@ -519,7 +519,7 @@ async fn last_event(
 ) -> Result<RawResponse, AttemptError> {
     loop {
         // The node has accepted the request, so it may be queued or granted despite a failure.
-        let event = match events.next(IDLE_TIMEOUT).await {
+        let event = match events.next_unparsed(IDLE_TIMEOUT).await {
             Ok(event) => event,
             Err(StreamError::Disconnected(reason) | StreamError::Malformed(reason)) => {
                 return Err(AttemptError::Ambiguous(reason));
@@ -527,9 +527,9 @@ async fn last_event(
         };
 
         match event.kind.as_str() {
-            "granted" => return Ok((StatusCode::OK, event.data.to_string().into())),
-            "refused" => return rejection_response(&event.data),
-            "queued" => report_position(event.data, on_queued),
+            "granted" => return Ok((StatusCode::OK, event.json.into())),
+            "refused" => return rejection_response(event.json),
+            "queued" => report_position(&event.json, on_queued),
             // An event type added by a newer node.
             _ => {}
         }
@@ -537,17 +537,18 @@ async fn last_event(
 }
 
 /// Converts the data of a `refused` event to the response that a plain request would get.
-fn rejection_response(data: &Value) -> Result<RawResponse, AttemptError> {
-    if let Ok(problem) = serde_json::from_value::<Problem>(data.clone())
+fn rejection_response(json: String) -> Result<RawResponse, AttemptError> {
+    if let Ok(problem) = serde_json::from_str::<Problem>(&json)
         && let Ok(status) = StatusCode::from_u16(problem.status)
     {
-        return Ok((status, data.to_string().into()));
+        return Ok((status, json.into()));
     }
     Err(AttemptError::Ambiguous("received a rejection without a status".to_owned()))
 }
 
 /// Passes the data of a `queued` event to the application.
-fn report_position(data: Value, on_queued: OnQueued<'_>) {
+fn report_position(json: &str, on_queued: OnQueued<'_>) {
+    let data: Value = serde_json::from_str(json).unwrap_or_default();
     // Older nodes send neither of these fields.
     let lease_id = data["lease_id"].as_str().map(str::to_owned);
     let freezes = serde_json::from_value(data["freezes"].clone()).ok();

@@ -19,8 +19,7 @@ use crate::stream::WatchEvent;
 use crate::transport::backoff::jitter;
 use crate::transport::binding::ClusterBinding;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, EVENT_STREAM, HttpConnection, is_streamed_success,
-    request_head,
+    AttemptError, EVENT_STREAM, HttpConnection, accepting_events, is_streamed_success, request_head,
 };
 use crate::transport::copies::CopyTracker;
 use crate::transport::event_stream::{EventStream, StreamError, StreamEvent};
@@ -267,14 +266,13 @@ impl Watch<'_> {
 
         // Hedging gives a new connection more time before it tries the same node again.
         send_state.record_new_connection();
-        let (purpose, binding) = (ConnectionPurpose::Events, Arc::clone(&self.binding));
-        let mut connection =
-            self.client.nodes.open(node, attempts_in_flight, purpose, binding).await?;
+        let binding = Arc::clone(&self.binding);
+        let mut connection = self.client.nodes.open(node, attempts_in_flight, binding).await?;
 
         let prefix = utf8_percent_encode(&self.prefix, QUERY);
         let from_revision = parameter("from_revision", self.from_revision);
         let path = format!("/v1/watch?prefix={prefix}{from_revision}");
-        let mut head = request_head(&Method::GET, &path);
+        let mut head = accepting_events(request_head(&Method::GET, &path));
 
         // After a broken stream, this header of server-sent events resumes after the last event.
         if let Some(last_revision) = self.last_revision {

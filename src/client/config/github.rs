@@ -25,7 +25,7 @@ use crate::net::endpoint::Endpoint;
 use crate::net::proxy::Proxy;
 use crate::net::tls;
 use crate::net::url::QUERY;
-use crate::transport::connection::{ConnectionPurpose, HttpConnection, SendState, request_head};
+use crate::transport::connection::{HttpConnection, SendState, request_head};
 
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const TOKEN_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
@@ -156,11 +156,10 @@ impl TokenRequest {
 
         // This is a single request to the token service, outside the client's pool. It needs no
         // shared connection count or send state.
-        let (options, purpose) = (DialOptions::default(), ConnectionPurpose::Responses);
-        let mut connection =
-            HttpConnection::open(endpoint, options, identity, purpose, Arc::default())
-                .await
-                .map_err(|error| error.to_string())?;
+        let options = DialOptions::default();
+        let mut connection = HttpConnection::open(endpoint, options, identity, Arc::default())
+            .await
+            .map_err(|error| error.to_string())?;
 
         let head = request_head(&Method::GET, target)
             .header(ACCEPT, "application/json")

@@ -69,7 +69,7 @@ impl<'a> ApiRequest<'a> {
         }
     }
 
-    pub(super) fn head(&self) -> Builder {
+    pub(crate) fn head(&self) -> Builder {
         request_head(&self.method, self.path)
     }
 

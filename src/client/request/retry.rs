@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
+use hyper::http::request::Builder;
 use hyper::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
@@ -18,7 +19,7 @@ use crate::request::json::{decode, decode_at, is_body_of};
 use crate::transport::backoff::Backoff;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, read_response,
+    AttemptError, HttpConnection, RawResponse, SendState, read_response,
 };
 use crate::transport::hedge::{
     AttemptContext, AttemptLog, HEDGE_DELAY, HedgeConfig, deadline_after, hedge,
@@ -270,7 +271,7 @@ impl Client {
         context: &AttemptContext,
     ) -> Result<RawResponse, AttemptError> {
         let (connection, response) =
-            self.send_and_read_head(request, ConnectionPurpose::Responses, context).await?;
+            self.send_and_read_head(request, || request.head(), context).await?;
         let response = connection.read(response, request.is_success_body).await?;
         self.nodes.return_to_pool(context.node, connection);
         self.classify(response)
@@ -317,18 +318,18 @@ impl Client {
     pub(crate) async fn send_and_read_head(
         &self,
         request: &ApiRequest<'_>,
-        purpose: ConnectionPurpose,
+        head: impl Fn() -> Builder,
         context: &AttemptContext,
     ) -> Result<(HttpConnection, Response<Incoming>), AttemptError> {
         // A hedged attempt avoids the pool. The first attempt may be unanswered because a load
         // balancer has silently dropped all pooled connections.
         let binding = self.binding();
         if !context.is_hedged
-            && let Some(mut pooled) = self.nodes.take_from_pool(context.node, purpose, &binding)
+            && let Some(mut pooled) = self.nodes.take_from_pool(context.node, &binding)
         {
             // If this connection stalls or breaks, later requests to the node use new ones.
             let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
-            let sending = pooled.send(request.head(), &request.body, &context.send_state);
+            let sending = pooled.send(head(), &request.body, &context.send_state);
             match stall_guard.watch(sending).await {
                 Ok(response) => return Ok((pooled, response)),
                 Err(foreign @ AttemptError::Foreign { .. }) => return Err(foreign),
@@ -341,8 +342,8 @@ impl Client {
         // flight makes `open` skip one of the addresses to which the host name resolves.
         context.send_state.record_new_connection();
         let mut connection =
-            self.nodes.open(context.node, context.attempts_in_flight, purpose, binding).await?;
-        let response = connection.send(request.head(), &request.body, &context.send_state).await?;
+            self.nodes.open(context.node, context.attempts_in_flight, binding).await?;
+        let response = connection.send(head(), &request.body, &context.send_state).await?;
         Ok((connection, response))
     }
 
@@ -369,7 +370,7 @@ impl Client {
         request: &ApiRequest<'_>,
         context: AttemptContext,
     ) -> Result<HttpConnection, AttemptError> {
-        let sending = self.send_and_read_head(request, ConnectionPurpose::Responses, &context);
+        let sending = self.send_and_read_head(request, || request.head(), &context);
         let (connection, response) = self.within_budget(request, &context, sending).await?;
 
         // A gateway may serve `/livez` itself, or not route it at all. Unless it is a server error

@@ -77,14 +77,6 @@ impl std::fmt::Display for AttemptError {
     }
 }
 
-/// The kind of traffic on a connection. The pool keeps the kinds apart, because a node serves plain
-/// requests faster on a connection that has carried nothing else.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ConnectionPurpose {
-    Responses,
-    Events,
-}
-
 /// Tracks whether an attempt has sent its request. It is shared with the caller, which needs this
 /// information when it cancels the attempt.
 #[derive(Debug, Default)]
@@ -137,7 +129,6 @@ impl SendState {
 
 /// The client's persistent HTTP/1.1 connection to one node. It is pooled between requests.
 pub(crate) struct HttpConnection {
-    pub(crate) purpose: ConnectionPurpose,
     sender: SendRequest<Full<Bytes>>,
     /// The text before each request path; see [`Identity::target_prefix`].
     target_prefix: String,
@@ -178,13 +169,11 @@ async fn start_http(
 impl HttpConnection {
     /// Connects to the endpoint, or to the in-memory fake of tests. All requests on the connection
     /// present this identity. The connection holds `connection_count`, so that its reference count
-    /// tells how many are open. `purpose` says whether the connection carries event streams or plain
-    /// responses.
+    /// tells how many are open.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         options: DialOptions,
         identity: &Identity,
-        purpose: ConnectionPurpose,
         connection_count: Arc<()>,
     ) -> Result<Self, AttemptError> {
         let mut headers = HeaderMap::new();
@@ -199,7 +188,6 @@ impl HttpConnection {
         let sender = start_http(stream).await?;
 
         Ok(Self {
-            purpose,
             sender,
             target_prefix: identity.target_prefix(endpoint),
             headers,
@@ -225,15 +213,12 @@ impl HttpConnection {
     /// Sends a request and reads the response head. Fails if the head is from another cluster.
     pub(crate) async fn send(
         &mut self,
-        mut head: Builder,
+        head: Builder,
         body: &Bytes,
         send_state: &SendState,
     ) -> Result<Response<Incoming>, AttemptError> {
-        if self.purpose == ConnectionPurpose::Events {
-            head = head.header(ACCEPT, EVENT_STREAM);
-        }
         let mut request = head
-            .header(CONTENT_TYPE, "application/json")
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/json"))
             .body(Full::new(body.clone()))
             .map_err(not_applied)?;
         request.headers_mut().extend(self.headers.clone());
@@ -370,6 +355,11 @@ fn is_success_of_type(response: &Response<Incoming>, media_type: &str) -> bool {
     let Some(content_type) = response.headers().get(CONTENT_TYPE) else { return false };
     response.status().is_success()
         && content_type.to_str().is_ok_and(|actual| actual.starts_with(media_type))
+}
+
+/// Makes a request ask for server-sent events.
+pub(crate) fn accepting_events(head: Builder) -> Builder {
+    head.header(ACCEPT, HeaderValue::from_static(EVENT_STREAM))
 }
 
 /// Creates a request builder.

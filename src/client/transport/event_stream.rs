@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use serde::de::IgnoredAny;
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum size of an event. Events from a node are far smaller.
@@ -20,6 +21,26 @@ pub struct StreamEvent {
     pub revision: Option<u64>,
     /// The JSON payload.
     pub data: serde_json::Value,
+}
+
+/// An event whose data is valid JSON, but is still text. A grant is then parsed only into its own type.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct UnparsedEvent {
+    pub(crate) kind: String,
+    revision: Option<u64>,
+    pub(crate) json: String,
+}
+
+impl UnparsedEvent {
+    fn parse(self) -> Result<StreamEvent, String> {
+        let Self { kind, revision, json } = self;
+        let data = serde_json::from_str(&json).map_err(|error| malformed(&kind, &error))?;
+        Ok(StreamEvent { kind, revision, data })
+    }
+}
+
+fn malformed(kind: &str, error: &serde_json::Error) -> String {
+    format!("malformed `{kind}` event: {error}")
 }
 
 /// The failure that ended the client's stream of server-sent events from a node.
@@ -60,6 +81,14 @@ impl EventStream {
         &mut self,
         idle_timeout: Duration,
     ) -> Result<StreamEvent, StreamError> {
+        self.next_unparsed(idle_timeout).await?.parse().map_err(StreamError::Malformed)
+    }
+
+    /// Like [`Self::next`], but leaves the data as text.
+    pub(crate) async fn next_unparsed(
+        &mut self,
+        idle_timeout: Duration,
+    ) -> Result<UnparsedEvent, StreamError> {
         loop {
             if let Some(event) = self.parser.events.pop_front() {
                 return Ok(event);
@@ -97,7 +126,7 @@ struct EventParser {
     revision: Option<u64>,
     data: String,
     /// Complete events that have not been returned yet.
-    events: VecDeque<StreamEvent>,
+    events: VecDeque<UnparsedEvent>,
     /// The last id, which may be that of a comment.
     complete_to: Option<u64>,
 }
@@ -150,9 +179,8 @@ impl EventParser {
             return Ok(());
         }
 
-        let data = serde_json::from_str(&data)
-            .map_err(|error| format!("malformed `{kind}` event: {error}"))?;
-        self.events.push_back(StreamEvent { kind, revision, data });
+        serde_json::from_str::<IgnoredAny>(&data).map_err(|error| malformed(&kind, &error))?;
+        self.events.push_back(UnparsedEvent { kind, revision, json: data });
         Ok(())
     }
 }

@@ -22,7 +22,7 @@ use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::transport::binding::ClusterBinding;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
-use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
+use crate::transport::connection::{AttemptError, HttpConnection};
 use crate::transport::multiplex::MultiplexedConnection;
 use crate::transport::quorum_hint::QuorumHint;
 use crate::transport::replacement::ForeignCluster;
@@ -358,12 +358,9 @@ impl Nodes {
     }
 
     /// Takes the node's most recently used open connection from the pool, if there is one.
-    /// `purpose` keeps event streams apart from plain requests, which a node serves faster on a
-    /// connection that has carried nothing else.
     pub(crate) fn take_from_pool(
         &self,
         node: usize,
-        purpose: ConnectionPurpose,
         binding: &Arc<ClusterBinding>,
     ) -> Option<HttpConnection> {
         let generation = self.credentials.generation();
@@ -373,9 +370,8 @@ impl Nodes {
         // earlier token, which would count against the identity's connection quota.
         state.pool.retain(|(_, connection)| connection.identity_generation >= generation);
 
-        while let Some(index) = state.pool.iter().rposition(|(pooled_node, connection)| {
-            *pooled_node == node && connection.purpose == purpose
-        }) {
+        while let Some(index) = state.pool.iter().rposition(|(pooled_node, _)| *pooled_node == node)
+        {
             // The node may have closed the connection while it was idle.
             let (_, connection) = state.pool.remove(index);
             if connection.is_open() && Arc::ptr_eq(&connection.binding, binding) {
@@ -405,7 +401,6 @@ impl Nodes {
         self: &Arc<Self>,
         node: usize,
         attempts_in_flight: usize,
-        purpose: ConnectionPurpose,
         binding: Arc<ClusterBinding>,
     ) -> Result<HttpConnection, AttemptError> {
         // A wait can retry for hours, and its credential may be rotated meanwhile.
@@ -435,7 +430,7 @@ impl Nodes {
         self.multiplex_if_busy(node);
 
         let mut connection =
-            HttpConnection::open(endpoint, options, &identity, purpose, connection_count).await?;
+            HttpConnection::open(endpoint, options, &identity, connection_count).await?;
 
         // The connection reports when a node accepts its token. The client falls back to that token
         // if a later JWT is rejected.
