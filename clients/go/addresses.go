@@ -33,20 +33,24 @@ type route struct {
 type transports struct {
 	// Streams have their own pool, so that a long wait never takes the idle connection that the
 	// next renewal would use.
-	calls, streams *http.Transport
+	calls   *pool
+	streams *http.Transport
 	// fresh dials for each request.
 	fresh *http.Transport
 }
 
-// current returns the transports for these credentials. With discardsPool, they have no connections.
-func (r *route) current(as *identity, discardsPool bool) *transports {
+// current returns the transports for these credentials.
+func (r *route) current(as *identity) *transports {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
-	if r.identity != as || r.transports == nil || discardsPool {
-		// The busy connections of the old transports are closed after their response.
-		r.closeIdle()
+	if r.identity != as || r.transports == nil {
+		r.close()
 		r.identity = as
-		r.transports = &transports{r.newTransport(as, true), r.newTransport(as, true), r.newTransport(as, false)}
+		r.transports = &transports{
+			calls:   newPool(r.newTransport(as, true)),
+			streams: r.newTransport(as, true),
+			fresh:   r.newTransport(as, false),
+		}
 	}
 	return r.transports
 }
@@ -54,9 +58,18 @@ func (r *route) current(as *identity, discardsPool bool) *transports {
 // closeIdle closes the idle connections. The caller must hold the mutex.
 func (r *route) closeIdle() {
 	if r.transports != nil {
+		r.transports.calls.closeIdle()
 		// Closing a TLS connection writes an alert, which can block on a dead connection.
-		go r.transports.calls.CloseIdleConnections()
 		go r.transports.streams.CloseIdleConnections()
+	}
+}
+
+// close closes the idle connections, and the busy ones after their response. The caller must hold
+// the mutex.
+func (r *route) close() {
+	if r.transports != nil {
+		r.transports.calls.stopKeeping()
+		r.closeIdle()
 	}
 }
 
@@ -83,6 +96,14 @@ func (r *route) inOrder(found []string) []string {
 // that has forgotten one connection has usually forgotten all. Busy connections stay in the pool:
 // otherwise, a node that sheds a few requests would get a new connection for each of the others.
 func (r *route) avoid(address string) {
+	r.tryLast(address)
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	r.closeIdle()
+}
+
+// tryLast moves an address to the end of the order in which new connections try them.
+func (r *route) tryLast(address string) {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	failed := []string{}
@@ -92,7 +113,6 @@ func (r *route) avoid(address string) {
 		}
 	}
 	r.failed = append(failed, address)
-	r.closeIdle()
 }
 
 // newTransport returns a transport that either pools its connections or dials for each request.
@@ -107,7 +127,7 @@ func (r *route) newTransport(as *identity, pools bool) *http.Transport {
 		DisableKeepAlives:   !pools,
 		DisableCompression:  true,
 		IdleConnTimeout:     idleMax,
-		MaxIdleConnsPerHost: idleConnections,
+		MaxIdleConnsPerHost: idleStreamsMax,
 	}
 }
 

@@ -19,12 +19,13 @@ const (
 	// attemptMax is the timeout of one attempt. It exceeds the 10 s after which a node gives up on
 	// a request.
 	attemptMax = 12 * time.Second
-	// connectMax is the timeout for dialing, and separately for the TLS handshake.
+	// connectMax is the timeout for dialing, and separately for the TLS handshake of a request that
+	// is not hedged. A hedged request keeps its handshake: a busy node gets to it before a new one.
 	connectMax = 4 * time.Second
 	// Pooled connections are discarded before the 75 s after which a node closes them.
 	idleMax = time.Minute
-	// idleConnections is the maximum number of idle connections per pool.
-	idleConnections = 16
+	// idleStreamsMax is the maximum number of idle connections per endpoint that streams keep.
+	idleStreamsMax = 16
 	// responseBytesMax is the maximum size of a response. A page of a lock listing is much smaller.
 	responseBytesMax = 16 << 20
 )
@@ -127,8 +128,6 @@ type attempt struct {
 	backoff   time.Duration
 	// bypassesPool sends the request on a new connection, and leaves the pooled ones to other calls.
 	bypassesPool bool
-	// discardsPool replaces the pooled connections to the endpoint with a new one.
-	discardsPool bool
 	// ctx is done when a hedged attempt has finished or was canceled.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -315,13 +314,18 @@ func (t *attempt) transmit(request *http.Request) (*http.Response, error) {
 		return t.nodes.transport.RoundTrip(request)
 	}
 	route := t.nodes.routes[t.endpoint]
-	transports := route.current(t.identity, t.discardsPool)
-	transport := transports.calls
+	transports := route.current(t.identity)
+	isStream := request.Header.Get("Accept") == eventStreamType
+	var transport http.RoundTripper
 	switch {
-	case t.request.atMostOnce || t.request.needsNewConnection || t.bypassesPool:
+	case t.request.atMostOnce || t.request.needsNewConnection || isStream && t.bypassesPool:
 		transport = transports.fresh
-	case request.Header.Get("Accept") == eventStreamType:
+	case isStream:
 		transport = transports.streams
+	case t.bypassesPool:
+		transport = transports.calls.open()
+	default:
+		transport = transports.calls.take()
 	}
 	var isSent atomic.Bool
 	trace := &httptrace.ClientTrace{
@@ -330,7 +334,7 @@ func (t *attempt) transmit(request *http.Request) (*http.Response, error) {
 		GetConn: func(string) {
 			if isSent.Load() {
 				t.isEarlierAmbiguous.Store(true)
-				transports.calls.CloseIdleConnections()
+				transports.calls.closeIdle()
 				transports.streams.CloseIdleConnections()
 			}
 		},

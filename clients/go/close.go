@@ -35,7 +35,7 @@ func newPoolGuard(routes map[string]*route) *poolGuard {
 func (g *poolGuard) closePools() {
 	for _, route := range g.routes {
 		route.mutex.Lock()
-		route.closeIdle()
+		route.close()
 		route.mutex.Unlock()
 	}
 }

@@ -71,7 +71,7 @@ func TestCallThatTimesOutDiscardsThePool(t *testing.T) {
 	client := newClient(t, node.endpoint)
 	client.nodes.hedgeDelay = testTimeout
 	dialed := make(chan net.Conn, 16)
-	transport := client.nodes.routes[node.endpoint].current(client.nodes.credentials.get(), false).calls
+	transport := client.nodes.routes[node.endpoint].current(client.nodes.credentials.get()).calls.template
 	transport.DialContext = func(_ context.Context, network, address string) (net.Conn, error) {
 		connection, err := net.Dial(network, address)
 		dialed <- connection

@@ -29,7 +29,8 @@ import (
 //
 // The delays between attempts grow, except for a lease renewal. It must succeed soon after an outage
 // ends, and behind a load balancer each connection is a new chance to reach a working node. A renewal
-// is therefore retried at a steady pace, and on new connections.
+// is therefore retried at a steady pace, and on new connections. turns.go limits how many renewals
+// do so at once.
 const (
 	// hedgeDelayFirst is the time without a response after which the request also goes to the next
 	// node.
@@ -69,6 +70,7 @@ type nodes struct {
 	transport http.RoundTripper
 	// budgets limits the concurrent calls of each class.
 	budgets [classCount]semaphore
+	turns   *renewalTurns
 	// Tests override these timeouts.
 	hedgeDelay, streamIdle, lastAttempt time.Duration
 
@@ -92,6 +94,7 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 	}
 	return &nodes{
 		budgets:  budgets,
+		turns:    newRenewalTurns(),
 		settings: settings,
 		credentials: &credentials{
 			read: settings.read, warn: warn, tokens: newJWTFallback(settings.token),
@@ -112,7 +115,11 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 func (n *nodes) avoid(failed *attempt) {
 	// An attempt that was hedged fails again when it is canceled. That must not discard the
 	// connection on which a later attempt has succeeded.
-	if address, ok := failed.address.Load().(string); ok && !failed.isAvoided.Swap(true) {
+	if failed.isAvoided.Swap(true) {
+		return
+	}
+	n.turns.forgetConnections()
+	if address, ok := failed.address.Load().(string); ok {
 		n.routes[failed.endpoint].avoid(address)
 	}
 	n.mutex.Lock()
@@ -122,11 +129,27 @@ func (n *nodes) avoid(failed *attempt) {
 	}
 }
 
-func (n *nodes) inOrder() []string {
+// avoidAddress only makes new connections prefer another address, if the endpoint has one.
+func (n *nodes) avoidAddress(late *attempt) {
+	late.isAvoided.Store(true)
+	if address, ok := late.address.Load().(string); ok {
+		n.routes[late.endpoint].tryLast(address)
+	}
+}
+
+func (n *nodes) inOrder() []string { return n.startingAt("") }
+
+// startingAt returns the endpoints in the order in which to try them. preferred, if set, comes first.
+func (n *nodes) startingAt(preferred string) []string {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
-	all := n.settings.endpoints
-	return append(append([]string(nil), all[n.first:]...), all[:n.first]...)
+	all, first := n.settings.endpoints, n.first
+	for index, endpoint := range all {
+		if endpoint == preferred {
+			first = index
+		}
+	}
+	return append(append([]string(nil), all[first:]...), all[:first]...)
 }
 
 // send sends a request with retries until ctx is done. It returns the reply, a *Refused, or the
@@ -144,10 +167,19 @@ func (c *clusterCall) send(
 	ctx, end := c.binding.limit(ctx)
 	defer end()
 	retryState := newRetryState(ctx, c, request)
+	defer retryState.endTurn()
 	attempts, stop := context.WithCancel(c.binding.ctx)
 	results, pending := make(chan *attempt), 0
 	found, err := func() (*reply, error) {
 		for ctx.Err() == nil {
+			if request.isLeaseRenewal {
+				if reply, err := retryState.awaitTurn(ctx, hedgeDelay, results, &pending); reply != nil || err != nil {
+					return reply, err
+				}
+				if ctx.Err() != nil {
+					break
+				}
+			}
 			newest := retryState.next()
 			newest.ctx, newest.cancel = context.WithCancel(attempts)
 			if request.isLeaseRenewal {
@@ -229,9 +261,17 @@ func (s *retryState) follow(
 			if newest.isSilent() {
 				s.call.binding.streak.end()
 			}
-			s.nodes.avoid(newest)
+			if s.request.isLeaseRenewal && s.nodes.turns.hasRenewed(newest.endpoint, *hedgeDelay) {
+				s.nodes.avoidAddress(newest)
+			} else {
+				s.nodes.avoid(newest)
+			}
 			if !s.request.isLeaseRenewal {
 				*hedgeDelay = longer(*hedgeDelay)
+				if newest.sentAt.Load() == 0 {
+					// The handshake may hang at one backend of a load balancer, and the next one too.
+					*hedgeDelay = minDuration(*hedgeDelay, connectMax)
+				}
 			}
 			return nil, nil
 		case <-ctx.Done():
@@ -266,6 +306,9 @@ type retryState struct {
 	// its latest round through the nodes.
 	inFlight      []*attempt
 	roundStartsAt time.Time
+	// A renewal's turn is either a slot of this semaphore, or an idle connection to offeredEndpoint.
+	slot            semaphore
+	offeredEndpoint string
 }
 
 func newRetryState(ctx context.Context, call *clusterCall, request *request) *retryState {
@@ -290,6 +333,10 @@ func (s *retryState) isTooLate(backoff time.Duration) bool {
 
 // next creates the next attempt. Each new round through the nodes starts with a backoff.
 func (s *retryState) next() *attempt {
+	if s.request.isLeaseRenewal && len(s.attempts) == 0 {
+		// A node may have failed while the renewal waited for its turn.
+		s.endpoints = s.nodes.startingAt(s.offeredEndpoint)
+	}
 	round, index := len(s.attempts)/len(s.endpoints), len(s.attempts)%len(s.endpoints)
 	next := s.call.newAttempt(s.request, s.endpoints[index])
 	next.bypassesPool = round > 0
@@ -313,9 +360,11 @@ func (c *clusterCall) newAttempt(request *request, endpoint string) *attempt {
 
 // paceRenewal adapts the next attempt of a lease renewal to the steady pace of one hedging delay.
 func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
-	// The new connection of a retry is pooled, so that the next renewal goes to the node that works.
-	next.bypassesPool, next.discardsPool = false, len(s.attempts) > 1
-	if next.endpoint == s.endpoints[0] {
+	isRetry := len(s.attempts) > 1
+	next.bypassesPool = isRetry && s.offeredEndpoint == ""
+	if isRetry && s.offeredEndpoint != "" {
+		next.endpoint, next.backoff = s.offeredEndpoint, 0
+	} else if next.endpoint == s.endpoints[0] {
 		// Only a round in which all nodes have failed quickly is followed by a pause.
 		next.backoff = maxDuration(jitter(pace, 0.5)-time.Since(s.roundStartsAt), 0)
 		s.roundStartsAt = time.Now().Add(next.backoff)
@@ -338,6 +387,13 @@ func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
 func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error) {
 	s.call.recordForeign(done)
 	if done.err == nil {
+		// The other attempts are canceled now. That is no failure which should close idle connections.
+		for _, other := range s.attempts {
+			other.isAvoided.Store(true)
+		}
+		if s.request.isLeaseRenewal {
+			s.nodes.turns.addConnection(done.endpoint)
+		}
 		return done.reply, nil
 	}
 	if s.outwaitRateLimit(ctx, done) {

@@ -14,7 +14,7 @@ func renewWithPace(client *Client, pace, limit time.Duration) error {
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	request := newRequest("POST", "/v1/leases/"+grantedID+"/renew", "remaining_ms", nil)
-	request.isLeaseRenewal = true
+	request.class, request.isLeaseRenewal = classRenewal, true
 	_, err := client.newCall(client.nodes.bindings.current()).send(limited, request, pace, nil)
 	return err
 }

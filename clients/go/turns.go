@@ -1,0 +1,128 @@
+package oarlock
+
+import (
+	"context"
+	"math/bits"
+	"sync"
+	"time"
+)
+
+// During a failover, the renewals of all locks are late together. If each opened a connection, and
+// another at each retry, the handshakes would overload this process or the nodes, and make the
+// renewals later still. A fixed, small number of concurrent renewals would prevent that, but 10,000
+// locks at a round trip of 250 ms need about 250. An attempt therefore needs one of two kinds of turn:
+//
+//	a slot          The renewal may open connections at its steady pace, and keeps the slot until it ends.
+//	a connection    Another renewal has just succeeded on it. It is good for one attempt.
+//
+// While no node responds, only the renewals with a slot open connections. Each success then adds a
+// connection for the others, until there are enough. While renewals succeed, a late one is no reason
+// for a further handshake or for closing connections: its retry waits for a connection that works.
+const (
+	// connectingRenewalsMax is the number of slots. A process with a fifth of a core finishes that
+	// many TLS handshakes well within the hedging delay.
+	connectingRenewalsMax = 16
+	// paceClasses is the number of bits of hedgeDelayMax in milliseconds.
+	paceClasses = 10
+)
+
+// renewalTurns limits the connections that the renewals of one client open.
+type renewalTurns struct {
+	// slots has a semaphore for each power of two of the pace. A hung node blocks a slot for one pace,
+	// which a lock with a much shorter TTL would not survive.
+	slots [paceClasses + 1]semaphore
+	// connections has the endpoint of each idle connection that a renewal has left.
+	connections chan string
+
+	mutex sync.Mutex
+	// renewedAt has the time of the last successful renewal by endpoint, and for any under anyEndpoint.
+	renewedAt map[string]time.Time
+}
+
+const anyEndpoint = ""
+
+func newRenewalTurns() *renewalTurns {
+	turns := &renewalTurns{connections: make(chan string, callsMax()), renewedAt: map[string]time.Time{}}
+	for class := range turns.slots {
+		turns.slots[class] = make(semaphore, connectingRenewalsMax)
+	}
+	return turns
+}
+
+// addConnection offers the connection of a successful renewal to the next one.
+func (t *renewalTurns) addConnection(endpoint string) {
+	t.mutex.Lock()
+	t.renewedAt[endpoint], t.renewedAt[anyEndpoint] = time.Now(), time.Now()
+	t.mutex.Unlock()
+	select {
+	case t.connections <- endpoint:
+	default:
+	}
+}
+
+// hasRenewed reports whether a renewal has succeeded at an endpoint within the last pace.
+func (t *renewalTurns) hasRenewed(endpoint string, pace time.Duration) bool {
+	t.mutex.Lock()
+	defer t.mutex.Unlock()
+	return time.Since(t.renewedAt[endpoint]) < pace
+}
+
+// takeConnection returns the endpoint of an offered connection, or "" if there is none.
+func (t *renewalTurns) takeConnection() string {
+	select {
+	case endpoint := <-t.connections:
+		return endpoint
+	default:
+		return ""
+	}
+}
+
+// forgetConnections withdraws the offers after a failure, which closes idle connections.
+func (t *renewalTurns) forgetConnections() {
+	for t.takeConnection() != "" {
+	}
+}
+
+// awaitTurn waits until a renewal may start its next attempt, or ctx is done. It returns the final
+// result of the call if an earlier attempt provides one meanwhile.
+func (s *retryState) awaitTurn(
+	ctx context.Context, pace time.Duration, results <-chan *attempt, pending *int,
+) (*reply, error) {
+	turns := s.nodes.turns
+	if s.offeredEndpoint = turns.takeConnection(); s.offeredEndpoint != "" {
+		return nil, nil
+	}
+
+	slots := turns.slots[min(bits.Len64(uint64(pace.Milliseconds())), paceClasses)]
+	for {
+		var nextPace <-chan time.Time
+		if s.slot != nil {
+			if *pending == 0 || !turns.hasRenewed(anyEndpoint, pace) {
+				return nil, nil
+			}
+			slots, nextPace = nil, time.After(pace)
+		}
+		select {
+		case <-nextPace:
+		case slots <- struct{}{}:
+			s.slot = slots
+			return nil, nil
+		case s.offeredEndpoint = <-turns.connections:
+			return nil, nil
+		case done := <-results:
+			*pending--
+			if reply, err := s.evaluate(ctx, done); reply != nil || err != nil {
+				return reply, err
+			}
+		case <-ctx.Done():
+			return nil, nil
+		}
+	}
+}
+
+// endTurn frees the slot of a renewal, if it has one.
+func (s *retryState) endTurn() {
+	if s.slot != nil {
+		s.slot.release()
+	}
+}
