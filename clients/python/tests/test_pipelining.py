@@ -16,6 +16,7 @@ from mock_node import (
     Reply,
     eventually,
     lease,
+    problem,
     with_escalation,
 )
 from test_faults import WithNodes, healthy
@@ -37,6 +38,13 @@ def acquire_all(endpoint: str, count: int) -> list[AsyncLock]:
         return await asyncio.gather(*(client.lock("a", ttl=TTL).acquire() for _ in range(count)))
 
     return asyncio.run(acquire())
+
+
+def pipelining(request: ReceivedRequest) -> Reply:
+    """Grants every lock immediately, and accepts pipelined connections."""
+    if request.path == "/v1/calls":
+        return UPGRADE
+    return Reply(200, {**lease(request.ttl_ms), "lease_id": uuid.uuid4().hex})
 
 
 class Pipelining(WithNodes):
@@ -73,12 +81,7 @@ class Pipelining(WithNodes):
             self.assertEqual(node.connections, CALLS_MAX)
 
     def test_concurrent_renewals_are_pipelined(self) -> None:
-        def handler(request: ReceivedRequest) -> Reply:
-            if request.path == "/v1/calls":
-                return UPGRADE
-            return Reply(200, {**lease(request.ttl_ms), "lease_id": uuid.uuid4().hex})
-
-        node = self.node(handler)
+        node = self.node(pipelining)
         locks = acquire_all(node.endpoint, 300)
         moments = {round(lock._last.due) for lock in locks}
         self.assertLess(len(moments), 10, "locks with one TTL are due at few moments")
@@ -86,7 +89,26 @@ class Pipelining(WithNodes):
         for rounds in (1, 2):
             self.renew(locks)
             self.assertEqual(len(node.requests("POST", "renew")), 300 * rounds)
-            self.assertEqual(node.connections, taken + rounds)
+            self.assertEqual(node.connections, taken + 1)
+
+    def test_pipelined_connection_is_replaced_after_a_restore(self) -> None:
+        node = self.node(pipelining)
+        locks = acquire_all(node.endpoint, 10)
+        self.renew(locks)
+        locks[0]._last.nodes.cluster.id = "2" * 32
+        self.renew(locks)
+        upgrade = node.requests("GET", "/v1/calls")[-1]
+        self.assertEqual(upgrade.headers.get("oarlock-cluster"), "2" * 32)
+
+    def test_pipelined_connection_is_replaced_after_a_rejection(self) -> None:
+        node = self.node(pipelining)
+        locks = acquire_all(node.endpoint, 10)
+        self.renew(locks)
+        rejections = iter([problem("no-leader", 503)])
+        node.handler = lambda request: next(rejections, None) or pipelining(request)
+        for _ in range(2):
+            self.renew(locks)
+        self.assertEqual(len(node.requests("GET", "/v1/calls")), 2)
 
     @with_escalation(1, 3, 10)
     def test_batch_waits_longer_than_the_hedging_delay(self, hedge_delay: float) -> None:

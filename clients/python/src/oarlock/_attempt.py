@@ -34,6 +34,7 @@ from ._http import (
     EventParser,
     Frame,
     PipelineParser,
+    Pool,
     Response,
     certificate_advice,
 )
@@ -154,6 +155,7 @@ class Attempt:
         self._may_reuse = may_reuse and request.idempotent
         #: Whether the request was sent on a pooled connection.
         self.has_reused = False
+        self._is_hedged = False
         self._connections = connections
         self._cluster = cluster
         self._rejections = rejections
@@ -203,6 +205,7 @@ class Attempt:
     async def run(self, limit: float) -> Reply:
         """Sends the request and returns the node's reply, within `limit` seconds."""
         if self._request.idempotent:
+            self._is_hedged = True
             limit = min(limit, self.backoff + ATTEMPT_SECONDS_MAX)
         return await self._track_outcome(within(limit, self._with_credentials(self._exchange)))
 
@@ -248,11 +251,17 @@ class Attempt:
         `hedge_delay` seconds.
         """
         self._connections.credentials.reload_if_due()
-        connecting = self._connections.connect(self.endpoint, self._in_order, hedge_delay)
-        connection = await self._track_outcome(connecting)
+        pool = self._connections.idle(self.endpoint)
+        connection = pool.take_pipelined(self._identity)
+        if connection is None:
+            connecting = self._connections.connect(self.endpoint, self._in_order, hedge_delay)
+            connection = await self._track_outcome(connecting)
+        self.address, is_reusable = connection.address, False
         try:
             with self._track_streak():
-                await self._pipeline(connection, requests, hedge_delay, listener)
+                if connection.upgraded_as is None:
+                    await self._upgrade(connection, hedge_delay)
+                is_reusable = await self._pipeline(connection, requests, hedge_delay, listener)
         except WrongClusterError:
             self._avoid(self)
             raise
@@ -260,15 +269,23 @@ class Attempt:
             self._avoid(self)
             raise AttemptError(f"{self.endpoint}: {error}") from error
         finally:
+            self._keep_or_close(connection, pool, is_reusable)
+
+    @property
+    def _identity(self) -> tuple[str | None, str | None]:
+        """The access token and the cluster ID that a request would carry now."""
+        return self._connections.credentials.tokens.presented().value, self._cluster.id
+
+    def _keep_or_close(self, connection: Connection, pool: Pool, is_reusable: bool) -> None:
+        # An idle connection wakes the background thread when the node closes it.
+        may_idle = is_reusable and not forks_without_hooks()
+        if may_idle and pool is self._connections.idle(self.endpoint):
+            pool.put(connection)
+        else:
             connection.abort()
 
-    async def _pipeline(
-        self,
-        connection: Connection,
-        requests: Sequence[Request],
-        hedge_delay: float,
-        listener: Callable[[Reply | None], object],
-    ) -> None:
+    async def _upgrade(self, connection: Connection, hedge_delay: float) -> None:
+        connection.upgraded_as = self._identity
         upgrade = {"Connection": "upgrade", "Upgrade": "oarlock-calls"}
         _, response = await within(hedge_delay, self._send(connection, upgrade))
         if response.status != 101:
@@ -277,12 +294,25 @@ class Attempt:
             raise AttemptError(why, not_a_node=is_final)
         self._cluster.record_response(response.status)
 
+    async def _pipeline(
+        self,
+        connection: Connection,
+        requests: Sequence[Request],
+        hedge_delay: float,
+        listener: Callable[[Reply | None], object],
+    ) -> bool:
+        """Returns whether the connection can carry the next batch."""
+        is_reusable = True
         sent_at, replies, left = _clock.now(), PipelineParser(), list(reversed(requests))
         connection.write(b"".join(map(_serialize, requests)))
         while left:
             for status, body in replies.feed(await within(hedge_delay, connection.read())):
+                self.has_response = True
+                # Except for an ended lease, the cause of a rejection would affect the next batch.
+                is_reusable &= status in (200, 404, 410)
                 data = json.loads(body) if status == 200 else {}
                 listener(Reply(data, sent_at) if left.pop().expects in data else None)
+        return is_reusable
 
     async def _with_credentials(self, send: Callable[[], Awaitable[T]]) -> T:
         """Sends the request. If it is denied and the credentials were rotated, sends it again."""
@@ -365,19 +395,16 @@ class Attempt:
         pool = self._connections.idle(self.endpoint)
         idle = pool.take() if self._may_reuse else None
         self.has_reused = idle is not None
-        connection = idle or await self._connections.connect(self.endpoint, self._in_order)
-        kept = False
+        connection = idle or await self._connections.connect(
+            self.endpoint, self._in_order, is_hedged=self._is_hedged
+        )
+        is_reusable = False
         try:
             sent_at, response = await self._send(connection, {})
             body = await self._body(response)
-            # An idle connection wakes the background thread when the node closes it.
-            is_reusable = response.keeps_alive and not forks_without_hooks()
-            kept = is_reusable and pool is self._connections.idle(self.endpoint)
+            is_reusable = response.keeps_alive
         finally:
-            if kept:
-                pool.put(connection)
-            else:
-                connection.abort()
+            self._keep_or_close(connection, pool, is_reusable)
         return self._parse_response(response.status, body, sent_at)
 
     async def _send(

@@ -7,11 +7,12 @@ import errno
 import math
 import ssl
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any, Callable, TypeVar
 
 from . import _clock
 from ._credentials import CredentialReloader
-from ._dial import ProxyRejectedError
+from ._dial import ProxyRejectedError, dial
 from ._http import IN_MEMORY_HOST, Connection, Pool
 from ._loop import running_loop
 from ._native import forks_without_hooks
@@ -22,7 +23,7 @@ from ._settings import Endpoint, Settings
 
 T = TypeVar("T")
 
-#: Timeout for opening a connection, including the TLS handshake.
+#: Timeout for opening a connection. It includes the TLS handshake, unless the request is hedged.
 CONNECT_SECONDS_MAX = 4.0
 #: A timer that fires this many seconds late shows that this process is slow.
 LATE_SECONDS = 0.05
@@ -151,8 +152,13 @@ class Connections:
         endpoint: Endpoint,
         order: Callable[[AddressList], AddressList],
         limit: float = math.inf,
+        is_hedged: bool = False,
     ) -> Connection:
-        """Opens a new connection. Raises `AttemptError` with the reason if that fails."""
+        """Opens a new connection. Raises `AttemptError` with the reason if that fails.
+
+        A hedged request keeps a slow handshake until its attempt ends. A busy node gets to that
+        handshake before a new one, and a hung node does not delay the request.
+        """
         proxy = self.settings.source.proxy
         target = f"{endpoint} through the proxy {proxy.address}" if proxy else str(endpoint)
         self.exhaustion = None
@@ -160,8 +166,15 @@ class Connections:
             # Retry the lookups that failed at the first call, before a failover needs them.
             running_loop().resolver.look_up_missing(self._first_hops)
         try:
-            opening = Connection.open(endpoint, self.settings, order)
-            return await within(min(limit, CONNECT_SECONDS_MAX), opening, Connection.abort)
+            limit = min(limit, CONNECT_SECONDS_MAX)
+            settings = self.settings
+            dialing = partial(dial, endpoint, settings, order)
+            if is_hedged and settings.tls is not None:
+                return await Connection.open(
+                    endpoint, settings, lambda: within(limit, dialing(), lambda late: late.close())
+                )
+            opening = Connection.open(endpoint, settings, dialing)
+            return await within(limit, opening, Connection.abort)
         except DeadlineError:
             raise AttemptError(f"{target}: connecting timed out") from None
         except ProxyRejectedError as error:

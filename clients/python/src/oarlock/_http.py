@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import ssl
+from collections.abc import Awaitable
 from typing import Callable, NamedTuple
 
 from . import _clock
-from ._dial import dial
 from ._priority import Priority, is_urgent, set_priority
 from ._resolver import AddressList
 from ._settings import Endpoint, Settings
@@ -70,6 +71,9 @@ class Connection:
         #: The priority of the reads, which follows that of the current request.
         self._priority = priority or Priority()
         self.idle_since: float | None = None
+        #: For a pipelined connection, the access token and the cluster ID with which it was
+        #: upgraded. The node applies them to all its requests.
+        self.upgraded_as: tuple[str | None, str | None] | None = None
 
     @property
     def address(self) -> str:
@@ -78,9 +82,9 @@ class Connection:
 
     @classmethod
     async def open(
-        cls, endpoint: Endpoint, settings: Settings, order: Callable[[AddressList], AddressList]
+        cls, endpoint: Endpoint, settings: Settings, dial: Callable[[], Awaitable[socket.socket]]
     ) -> Connection:
-        """Connects to an endpoint. `order` sorts the addresses that its host name resolves to.
+        """Connects to an endpoint. `dial` provides the socket, unless the cluster is a fake.
 
         Raises `SettingsError` if the access token would be sent in plaintext to another host.
         """
@@ -91,7 +95,7 @@ class Connection:
         # asyncio runs all reads in the context that has opened the connection.
         priority = set_priority(is_urgent=is_urgent())
         reader, writer = await asyncio.open_connection(
-            sock=await dial(endpoint, settings, order),
+            sock=await dial(),
             ssl=settings.tls,
             server_hostname=endpoint.host if settings.tls else None,
         )
@@ -283,6 +287,7 @@ class Pool:
 
     def __init__(self) -> None:
         self._idle: list[Connection] = []
+        self._idle_pipelined: list[Connection] = []
         #: Addresses that failed, oldest failure first.
         self._failed: list[str] = []
 
@@ -299,8 +304,12 @@ class Pool:
         Also closes the idle connections. A load balancer or NAT that has silently dropped one
         connection has probably dropped all, and each would cost a timeout to detect.
         """
-        self._failed = [*(it for it in self._failed if it != address), address]
+        self.try_last(address)
         self.close()
+
+    def try_last(self, address: str) -> None:
+        """Moves an address to the end of the order in which new connections try them."""
+        self._failed = [*(it for it in self._failed if it != address), address]
 
     @property
     def is_empty(self) -> bool:
@@ -318,14 +327,25 @@ class Pool:
             connection.abort()
         return None
 
+    def take_pipelined(self, upgraded_as: tuple[str | None, str | None]) -> Connection | None:
+        """Returns a pipelined connection with this access token and cluster ID."""
+        while self._idle_pipelined:
+            connection = self._idle_pipelined.pop()
+            if connection.is_usable and connection.upgraded_as == upgraded_as:
+                return connection
+            connection.abort()
+        return None
+
     def put(self, connection: Connection) -> None:
         """Returns a connection to the pool, which retains enough for the next burst of requests."""
         connection.idle_since = _clock.monotonic()
-        self._idle.append(connection)
-        if len(self._idle) > calls_max():
-            self._idle.pop(0).abort()
+        idle = self._idle if connection.upgraded_as is None else self._idle_pipelined
+        idle.append(connection)
+        if len(idle) > calls_max():
+            idle.pop(0).abort()
 
     def close(self) -> None:
         """Closes the idle connections."""
-        while self._idle:
-            self._idle.pop().abort()
+        for idle in (self._idle, self._idle_pipelined):
+            while idle:
+                idle.pop().abort()

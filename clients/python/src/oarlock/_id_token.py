@@ -15,11 +15,13 @@ import json
 import re
 import ssl
 from dataclasses import replace
+from functools import partial
 from typing import NoReturn
 
 from . import _clock
 from ._connections import DeadlineError, within
 from ._credentials import CredentialReloader
+from ._dial import dial
 from ._errors import OarlockError, SettingsError, Unreachable
 from ._http import BadResponseError, Connection
 from ._log import warn
@@ -139,7 +141,8 @@ class IdTokenRefresher:
         route = replace(settings, source=source, token=None, tls=self._tls)
         first_hop = request.proxy.address if request.proxy else request.endpoint
         await running_loop().resolver.wait_for_any([first_hop], FETCH_SECONDS_MAX - 1)
-        connection = await Connection.open(request.endpoint, route, list)
+        dialing = partial(dial, request.endpoint, route, list)
+        connection = await Connection.open(request.endpoint, route, dialing)
         try:
             headers = {
                 "Host": request.endpoint.authority.removesuffix(":443" if self._tls else ":80"),

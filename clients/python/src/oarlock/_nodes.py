@@ -16,7 +16,8 @@ Only the first copy of a request uses a pooled connection. If a load balancer ha
 the pool's connections, the retry therefore succeeds, also with a single endpoint.
 
 A renewal has a fixed deadline, so it is hedged at a steady pace, and its backoff stays short.
-Behind a load balancer, each new connection is another chance to reach a working node.
+Behind a load balancer, each new connection is another chance to reach a working node. `_turns.py`
+limits how many renewals open connections at once.
 
 If every node rejects the client certificate, the call fails early, since retries cannot help. It
 also does if no endpoint is an oarlock node, unless a node has responded before.
@@ -41,6 +42,7 @@ from ._call import Call
 from ._cluster_change import ClusterChangedError, ClusterScope, RejectionStreak
 from ._cluster_id import KnownCluster, WrongClusterError, describe_cluster, known_clusters
 from ._connections import (
+    CONNECT_SECONDS_MAX,
     AttemptError,
     CertificateRejectedError,
     Connections,
@@ -66,6 +68,7 @@ from ._rate import RateBackoff, is_at_quota, is_rate_limited
 from ._requests import Request
 from ._send_gate import SendGate
 from ._settings import Endpoint, Settings
+from ._turns import RenewalTurn, RenewalTurns
 from ._waits import WaitBudget, calls_max
 
 T = TypeVar("T")
@@ -142,6 +145,7 @@ class Nodes:
         self._slots = asyncio.Semaphore(calls_max())
         self._renewal_slots = asyncio.Semaphore(calls_max())
         self._release_slots = asyncio.Semaphore(calls_max())
+        self._turns = RenewalTurns()
 
     async def send(self, request: Request, call: Call) -> Reply:
         """Sends a request with retries, and returns the reply."""
@@ -157,7 +161,16 @@ class Nodes:
             # Retry until the very end: even a last-moment renewal can save the lock.
             state.sends_until = math.inf
             state.backoff_max = hedge_delay / 2
-            return await self._send_limited(state, slots, hedge_delay)
+            if not is_urgent():
+                return await self._send_limited(state, slots, hedge_delay)
+
+            turn = state.turn = RenewalTurn(hedge_delay)
+            try:
+                reply = await self._send_limited(state, slots, hedge_delay)
+                self._turns.add_connection(state.served_by)
+                return reply
+            finally:
+                self._turns.end(turn)
 
     async def send_pipelined(
         self,
@@ -315,7 +328,11 @@ class Nodes:
         hedge_delay = steady_delay or HEDGE_DELAY
         waiting: list[asyncio.Task[Reply]] = []
         try:
-            while (left := state.left) > 0:
+            while state.left > 0:
+                if reply := await self._wait_for_turn(state, waiting):
+                    return reply
+                if (left := state.left) <= 0:
+                    break
                 if len(waiting) >= OPEN_ATTEMPTS_MAX:
                     state.abandon(waiting.pop(2))
                 attempt = state.next()
@@ -332,8 +349,11 @@ class Nodes:
                     waiting = [task for task in waiting if task not in done]
                     if not done:
                         attempt.record_silence()
-                        self.avoid(attempt)
+                        self._avoid_late(attempt, state.turn)
                         hedge_delay = steady_delay or _longer(hedge_delay)
+                        if not attempt.is_sent and not steady_delay:
+                            # The handshake may hang at a load balancer, and the next one too.
+                            hedge_delay = min(hedge_delay, CONNECT_SECONDS_MAX)
                         break
                     for task in done:
                         if reply := await state.evaluate(task):
@@ -343,6 +363,29 @@ class Nodes:
                 task.cancel()
         state.check_cluster()
         raise state.failure()
+
+    async def _wait_for_turn(
+        self, state: _RetryState, waiting: list[asyncio.Task[Reply]]
+    ) -> Reply | None:
+        """Waits until a renewal may start its next attempt, or until its deadline.
+
+        Returns the reply of an earlier attempt, if one of `waiting` succeeds meanwhile.
+        """
+        if (turn := state.turn) is None:
+            return None
+        granted = self._turns.request(turn)
+        while not granted.done() and (left := state.left) > 0:
+            if turn.has_slot and not (waiting and self._turns.working_endpoints(turn.pace)):
+                self._turns.withdraw(turn)
+                break
+            limit = min(left, turn.pace) if turn.has_slot else left
+            awaited: list[asyncio.Future[Any]] = [granted, *waiting]
+            await asyncio.wait(awaited, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+            for task in [task for task in waiting if task.done()]:
+                waiting.remove(task)
+                if reply := await state.evaluate(task):
+                    return reply
+        return None
 
     async def follow(
         self,
@@ -432,12 +475,21 @@ class Nodes:
         """Makes later calls start at another node, and later attempts use another address."""
         if self._endpoints[self._first] == failed.endpoint:
             self._first = (self._first + 1) % len(self._endpoints)
+        self._turns.forget_connections()
         if failed.address:
             self.connections.idle(failed.endpoint).avoid(failed.address)
 
-    def in_order(self) -> tuple[Endpoint, ...]:
+    def _avoid_late(self, late: Attempt, turn: RenewalTurn | None) -> None:
+        """Like `avoid`, but a late renewal keeps an endpoint at which other renewals succeed."""
+        if turn is None or late.endpoint not in self._turns.working_endpoints(turn.pace):
+            self.avoid(late)
+        elif late.address:
+            self.connections.idle(late.endpoint).try_last(late.address)
+
+    def in_order(self, preferred: Endpoint | None = None) -> tuple[Endpoint, ...]:
         """Returns the endpoints in the order in which a call tries them."""
-        return self._endpoints[self._first :] + self._endpoints[: self._first]
+        first = self._first if preferred is None else self._endpoints.index(preferred)
+        return self._endpoints[first:] + self._endpoints[:first]
 
     def attempt(
         self,
@@ -491,6 +543,10 @@ class _RetryState:
         #: The attempts whose results have not been evaluated.
         self._open: dict[asyncio.Task[Any], Attempt] = {}
         self._endpoints = nodes.in_order()
+        #: Only the renewal of a held lock has a turn.
+        self.turn: RenewalTurn | None = None
+        #: The endpoint of the attempt that was evaluated last.
+        self.served_by = self._endpoints[0]
         self._why = _NO_RESPONSE
         self._is_exhausted = False
         self._certificate_error = ""
@@ -518,6 +574,9 @@ class _RetryState:
     def next(self) -> Attempt:
         """Creates the next attempt. Each new round through the nodes starts with a backoff."""
         self.on_attempt()
+        if self.turn is not None and not self._attempts:
+            # A node may have failed while the renewal waited for its turn.
+            self._endpoints = self._nodes.in_order(self.turn.endpoint)
         rounds, place = divmod(len(self._attempts), len(self._endpoints))
         backoff = 0.0
         # A dead pooled connection says nothing about the node, and needs no backoff.
@@ -531,8 +590,10 @@ class _RetryState:
             and _clock.monotonic() + backoff > self.sends_until
         ):
             backoff = BACKOFF_NEVER
-        endpoint = self._endpoints[place]
-        attempt = self._nodes.attempt(self.request, endpoint, backoff, not self.copies, self.gate)
+        endpoint, may_reuse = self._endpoints[place], not self.copies
+        if self.turn is not None and self.turn.endpoint is not None:
+            endpoint, may_reuse, backoff = self.turn.endpoint, True, 0.0
+        attempt = self._nodes.attempt(self.request, endpoint, backoff, may_reuse, self.gate)
         self._attempts.append(attempt)
         return attempt
 
@@ -550,7 +611,7 @@ class _RetryState:
 
     async def evaluate(self, task: asyncio.Task[T]) -> T | None:
         """Returns the reply of a finished attempt, or `None` to retry. Raises a final error."""
-        del self._open[task]
+        self.served_by = self._open.pop(task).endpoint
         try:
             return task.result()
         except AttemptError as failed:
