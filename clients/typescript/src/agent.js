@@ -140,4 +140,4 @@ function openTunnel(proxy, { authority }, { isBackground, signal, lookup }) {
   });
 }
 
-module.exports = { closeIdle, createAgent, TunnelError };
+module.exports = { closeIdle, createAgent, IDLE_MAX, trackIdle, TunnelError, untrackIdle };

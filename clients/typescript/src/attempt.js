@@ -49,7 +49,7 @@ const { startTimer } = require("./timer.js");
 const timeouts = {
   /** The time without a response after which the request is also sent to the next node. */
   hedgeDelay: 3_000,
-  /** Opening a connection, including the TLS handshake. */
+  /** Opening a connection. It includes the TLS handshake, unless the request is hedged. */
   connect: 4_000,
   /** One attempt. It exceeds the 10 s after which a node gives up on a request. */
   attempt: 12_000,
@@ -105,6 +105,11 @@ class Attempt {
   wrongCluster;
   /** Whether the call has tried this endpoint before, so that it needs a new connection. */
   isRetry = false;
+  /**
+   * A hedged attempt keeps a slow handshake. A busy node gets to that handshake before a new one,
+   * and a hung node does not delay the call.
+   */
+  isHedged = false;
   /** The IP address of the node, once the host name is resolved. */
   address = "";
   /** @type {Reply | undefined} */
@@ -451,7 +456,11 @@ class Attempt {
         this.#isLastAmbiguous = true;
         this.sends += 1;
       };
-      const late = () => sent.destroy(new Error("timed out connecting"));
+      const late = () => {
+        if (socket.connecting || !this.isHedged) {
+          sent.destroy(new Error("timed out connecting"));
+        }
+      };
       const cancelTimer = startTimer(timeouts.connect, late, { isBackground: true });
       sent.once("close", cancelTimer);
       if (sent.reusedSocket) {

@@ -2,9 +2,9 @@
 
 "use strict";
 
-const { closeIdle, createAgent } = require("./agent.js");
+const { closeIdle, createAgent, IDLE_MAX, trackIdle, untrackIdle } = require("./agent.js");
 const { WrongClusterError } = require("./binding.js");
-const { clearTimeout, http, https, setTimeout } = require("./builtins.js");
+const { clearTimeout, http, https, performance, setTimeout } = require("./builtins.js");
 const { CredentialReloader } = require("./credentials.js");
 const { SettingsError } = require("./errors.js");
 const { findMissingAddresses, Host, isSameAddress, lookupOption } = require("./lookup.js");
@@ -23,6 +23,13 @@ const { RejectionStreak } = require("./streak.js");
  * @property {import("node:http").ClientRequest} sent The caller listens to its events.
  * @property {(response: IncomingMessage, problemType?: unknown) => void} admit Must be called before
  *   the response is used. Closes the connection and throws if the response is from another cluster.
+ */
+
+/**
+ * @typedef {object} PipelinedConnection
+ * @property {import("node:stream").Duplex} socket
+ * @property {string} address The IP address of the node.
+ * @property {unknown[]} identity The value of `Connections.identity` at the upgrade.
  */
 
 /** Maximum size of a response. A page of a lock listing is much smaller. */
@@ -133,6 +140,11 @@ class Connections {
    * @type {Map<Endpoint, import("node:http").Agent>}
    */
   #pools = new Map();
+  /**
+   * The idle pipelined connections of each endpoint, most recently used last.
+   * @type {Map<Endpoint, (PipelinedConnection & { idleSince: number })[]>}
+   */
+  #pipelined = new Map();
   /** The TLS context of the pooled connections. */
   #tls;
   /** @type {Map<Endpoint, Addresses>} */
@@ -278,6 +290,44 @@ class Connections {
     return { sent, admit };
   }
 
+  /**
+   * The TLS context, the access token and the cluster ID that a request would use now. A node checks
+   * them only at the upgrade of a pipelined connection.
+   */
+  get identity() {
+    return [this.settings.tls, this.credentials.token.value, this.binding.id];
+  }
+
+  /**
+   * Returns an idle pipelined connection that has the current identity, if there is one.
+   * @param {Endpoint} endpoint
+   * @returns {PipelinedConnection | undefined}
+   */
+  takePipelined(endpoint) {
+    const { identity } = this;
+    for (let idle; (idle = this.#pipelined.get(endpoint)?.pop());) {
+      const isRecent = performance.now() - idle.idleSince < IDLE_MAX;
+      const isCurrent = idle.identity.every((part, index) => part === identity[index]);
+      if (idle.socket.writable && isRecent && isCurrent) {
+        untrackIdle.call(idle.socket);
+        return idle;
+      }
+      idle.socket.destroy();
+    }
+    return undefined;
+  }
+
+  /**
+   * Keeps a pipelined connection for the next batch.
+   * @param {Endpoint} endpoint
+   * @param {PipelinedConnection} connection
+   */
+  keepPipelined(endpoint, connection) {
+    trackIdle(connection.socket);
+    const others = this.#pipelined.get(endpoint) ?? [];
+    this.#pipelined.set(endpoint, [...others, { ...connection, idleSince: performance.now() }]);
+  }
+
   /** @param {Endpoint} endpoint */
   #pool(endpoint) {
     const pool = this.#pools.get(endpoint) ?? createAgent(this.settings, endpoint, true);
@@ -295,6 +345,7 @@ class Connections {
    */
   discardIdle(endpoint) {
     closeIdle(this.#pools.get(endpoint));
+    this.#pipelined.get(endpoint)?.splice(0).forEach(({ socket }) => socket.destroy());
   }
 
   /**
@@ -303,8 +354,17 @@ class Connections {
    * @param {string} address
    */
   avoid(endpoint, address) {
-    this.#known.get(endpoint)?.avoid(address);
+    this.tryLast(endpoint, address);
     this.discardIdle(endpoint);
+  }
+
+  /**
+   * Moves an address to the end of the order in which new connections try them.
+   * @param {Endpoint} endpoint
+   * @param {string} address
+   */
+  tryLast(endpoint, address) {
+    this.#known.get(endpoint)?.avoid(address);
   }
 
   /**

@@ -20,7 +20,8 @@
 //
 // The hedging delay and the backoff grow, to spare a slow cluster. A renewal is the exception, because
 // the lock is lost if it is late. It starts a new attempt at least once per hedging delay, and behind
-// a load balancer, each new connection is another chance to reach a working node.
+// a load balancer, each new connection is another chance to reach a working node. turns.js limits
+// how many renewals open connections at once.
 
 "use strict";
 
@@ -42,6 +43,7 @@ const { waitForAddress } = require("./lookup.js");
 const { PlainWait } = require("./plainwait.js");
 const { isAtQuota, isRateLimited, RateBackoff } = require("./rate.js");
 const { startTimer } = require("./timer.js");
+const { RenewalTurn, RenewalTurns } = require("./turns.js");
 
 /** @typedef {import("./attempt.js").Reply} Reply */
 /** @typedef {import("./attempt.js").SendGate} SendGate */
@@ -116,6 +118,7 @@ class Nodes {
   #pipelineRetryAt = 0;
   #limiters;
   #timeout;
+  #turns = new RenewalTurns();
 
   /**
    * @param {Settings} settings
@@ -268,13 +271,25 @@ class Nodes {
     }
     /** @type {Set<Attempt>} */
     const running = new Set();
+    const turn = purpose === "renewal" ? new RenewalTurn(hedgeDelay) : undefined;
     let hedgeAt = Infinity;
     try {
       while (performance.now() < state.ends) {
+        if (turn !== undefined) {
+          const reply = await this.#waitForTurn(turn, state, running, isBackground);
+          if (reply !== undefined) {
+            this.#turns.addConnection(reply.source.endpoint);
+            return reply;
+          }
+          if (turn.isWaiting) {
+            break;
+          }
+        }
         caller?.signal?.throwIfAborted();
-        const newest = state.next(isRenewal ? hedgeAt - performance.now() : Infinity);
+        const newest = state.next(isRenewal ? hedgeAt - performance.now() : Infinity, turn);
+        newest.isHedged = !request.isAtMostOnce;
         if (isRenewal && running.size > 0) {
-          this.#prepareHedgedRenewal(newest.endpoint, running);
+          this.#prepareHedgedRenewal(newest.endpoint, running, turn);
         }
         running.add(newest.start(state.ends));
         hedgeAt = request.isAtMostOnce ? Infinity : performance.now() + newest.backoff + hedgeDelay;
@@ -287,13 +302,20 @@ class Nodes {
           );
           if (ended === undefined) {
             this.quorumHint.recordSilence(newest);
-            this.avoid(newest);
-            hedgeDelay = isRenewal ? hedgeDelay : longer(hedgeDelay);
+            this.#avoidLate(newest, turn);
+            if (!isRenewal) {
+              // A handshake may hang at one backend of a load balancer, and the next one too.
+              const delayMax = newest.sends === 0 ? timeouts.connect : Infinity;
+              hedgeDelay = Math.min(longer(hedgeDelay), delayMax);
+            }
             break;
           }
           running.delete(ended);
           const reply = await state.evaluate(ended, running);
           if (reply !== undefined) {
+            if (turn !== undefined) {
+              this.#turns.addConnection(ended.endpoint);
+            }
             return reply;
           }
         }
@@ -301,6 +323,9 @@ class Nodes {
     } finally {
       for (const attempt of running) {
         attempt.cancel();
+      }
+      if (turn !== undefined) {
+        this.#turns.end(turn);
       }
       if (tally !== undefined) {
         tally.sends = state.sends;
@@ -311,13 +336,47 @@ class Nodes {
   }
 
   /**
-   * Ensures that the next attempt of a renewal gets a new connection, and stays within the limit.
+   * Waits until a renewal may start its next attempt, or until its deadline. Returns the reply of an
+   * earlier attempt, if one succeeds meanwhile.
+   * @param {RenewalTurn} turn
+   * @param {RetryState} state
+   * @param {Set<Attempt>} running
+   * @param {boolean} isBackground
+   * @returns {Promise<Result | undefined>}
+   */
+  async #waitForTurn(turn, state, running, isBackground) {
+    const granted = this.#turns.request(turn);
+    while (turn.isWaiting && performance.now() < state.ends) {
+      const expectsOffer = running.size > 0 && this.#turns.workingEndpoints(turn.pace).length > 0;
+      if (turn.hasSlot && !expectsOffer) {
+        this.#turns.withdraw(turn);
+        break;
+      }
+      const span = turn.hasSlot ? turn.pace : Infinity;
+      const ended = await firstOf(running, span, state.ends, isBackground, granted);
+      if (ended !== undefined) {
+        running.delete(ended);
+        const reply = await state.evaluate(ended, running);
+        if (reply !== undefined) {
+          return reply;
+        }
+      }
+    }
+    return undefined;
+  }
+
+  /**
+   * Ensures that the next attempt of a renewal gets a working or new connection, and stays within
+   * the limit.
    * @param {Endpoint} endpoint
    * @param {Set<Attempt>} running
+   * @param {RenewalTurn | undefined} turn
    */
-  #prepareHedgedRenewal(endpoint, running) {
-    // The fault that holds up the earlier attempts may have broken the idle connections too.
-    this.#connections.discardIdle(endpoint);
+  #prepareHedgedRenewal(endpoint, running, turn) {
+    if (turn?.endpoint === undefined) {
+      // The fault that holds up the earlier attempts may have broken the idle connections too.
+      this.#connections.discardIdle(endpoint);
+    }
 
     // The oldest attempt stays open. If the cluster is merely slow, it is the first to succeed.
     const [, secondOldest] = running;
@@ -484,7 +543,21 @@ class Nodes {
     if (this.#endpoints[this.#first] === endpoint) {
       this.#first = (this.#first + 1) % this.#endpoints.length;
     }
+    this.#turns.forgetConnections();
     this.#connections.avoid(endpoint, address);
+  }
+
+  /**
+   * Like `avoid`, but a late renewal keeps an endpoint at which other renewals succeed.
+   * @param {Attempt} late
+   * @param {RenewalTurn | undefined} turn
+   */
+  #avoidLate(late, turn) {
+    if (turn !== undefined && this.#turns.workingEndpoints(turn.pace).includes(late.endpoint)) {
+      this.#connections.tryLast(late.endpoint, late.address);
+    } else {
+      this.avoid(late);
+    }
   }
 
   /**
@@ -500,9 +573,13 @@ class Nodes {
     limiter.acquire(limit, true).then((hasSlot) => hasSlot && limiter.release()).then(next);
   }
 
-  /** Returns the endpoints in the order in which a call tries them. */
-  inOrder() {
-    return [...this.#endpoints.slice(this.#first), ...this.#endpoints.slice(0, this.#first)];
+  /**
+   * Returns the endpoints in the order in which a call tries them.
+   * @param {Endpoint} [preferred]
+   */
+  inOrder(preferred) {
+    const first = preferred === undefined ? this.#first : this.#endpoints.indexOf(preferred);
+    return [...this.#endpoints.slice(first), ...this.#endpoints.slice(0, first)];
   }
 
   /**
@@ -524,11 +601,16 @@ class Nodes {
  * @param {number} span
  * @param {number} ends
  * @param {boolean} isBackground
+ * @param {Promise<void>} [interrupt] Ends the wait early.
  * @returns {Promise<Attempt | undefined>}
  */
-function firstOf(running, span, ends, isBackground) {
+function firstOf(running, span, ends, isBackground, interrupt) {
   return new Promise((resolve) => {
     const cancelTimer = startTimer(span, () => resolve(undefined), { ends, isBackground });
+    interrupt?.then(() => {
+      cancelTimer();
+      resolve(undefined);
+    });
     for (const attempt of running) {
       attempt.ended.then(() => {
         cancelTimer();
@@ -597,8 +679,14 @@ class RetryState {
   /**
    * Creates the next attempt. Each new round through the nodes starts with a backoff.
    * @param {number} [backoffMax]
+   * @param {RenewalTurn} [turn]
    */
-  next(backoffMax = Infinity) {
+  next(backoffMax = Infinity, turn = undefined) {
+    if (turn !== undefined && this.#attempts.length === 0) {
+      // A node may have failed while the renewal waited for its turn.
+      this.#endpoints = this.#nodes.inOrder(turn.endpoint);
+    }
+    const offered = turn?.endpoint;
     const count = this.#endpoints.length;
     const [round, index] = [
       Math.floor(this.#attempts.length / count),
@@ -606,15 +694,15 @@ class RetryState {
     ];
     const longest = Math.min(BACKOFF_MIN * 2 ** Math.min(round, 10), BACKOFF_MAX);
     let backoff = round > 0 && index === 0 ? longest * (0.5 + Math.random() / 2) : 0;
-    backoff = Math.min(backoff, Math.max(backoffMax, 0));
+    backoff = offered ? 0 : Math.min(backoff, Math.max(backoffMax, 0));
     const isTooLate = performance.now() + backoff > this.sendsUntil;
     if (isTooLate && this.#attempts.length > 0 && !this.isAmbiguous) {
       backoff = BACKOFF_NEVER;
     }
-    const endpoint = /** @type {Endpoint} */ (this.#endpoints[index]);
+    const endpoint = offered ?? /** @type {Endpoint} */ (this.#endpoints[index]);
     const gate = { givenUp: this.#caller.givenUp, isClosed: () => this.#isGivenUp };
     const attempt = this.#nodes.attempt(this.#request, endpoint, backoff, this.#isBackground, gate);
-    attempt.isRetry = round > 0;
+    attempt.isRetry = round > 0 && offered === undefined;
     this.#attempts.push(attempt);
     return attempt;
   }

@@ -14,6 +14,7 @@ const { startTimer } = require("./timer.js");
 
 /** Upgrades a connection to one that carries pipelined requests. */
 const UPGRADE = { method: "GET", path: "/v1/calls", expects: "" };
+const TIMED_OUT = "timed out waiting for a response";
 
 /**
  * Sends requests without bodies, and calls `listener` with each reply in order. A rejected request
@@ -28,32 +29,49 @@ const UPGRADE = { method: "GET", path: "/v1/calls", expects: "" };
  * @param {(address: string) => void} onAddress
  * @returns {Promise<void>}
  */
-function runPipelined(connections, endpoint, requests, timeout, listener, onAddress) {
+async function runPipelined(connections, endpoint, requests, timeout, listener, onAddress) {
+  const connection = connections.takePipelined(endpoint) ??
+    await upgrade(connections, endpoint, timeout, onAddress);
+  onAddress(connection.address);
+  if (await exchange(connections, connection.socket, requests, timeout, listener)) {
+    connections.keepPipelined(endpoint, connection);
+  } else {
+    connection.socket.destroy();
+  }
+}
+
+/**
+ * Opens a pipelined connection.
+ * @param {Connections} connections
+ * @param {Endpoint} endpoint
+ * @param {number} timeout
+ * @param {(address: string) => void} onAddress
+ * @returns {Promise<import("./connection.js").PipelinedConnection>}
+ */
+function upgrade(connections, endpoint, timeout, onAddress) {
   return new Promise((resolve, reject) => {
+    const { identity } = connections;
     const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
     const { sent, admit } = connections.send(endpoint, UPGRADE, how);
     const startedAt = performance.now();
     let isStopped = false;
-    const startWatchdog = (/** @type {{ destroy(error: Error): void }} */ stream) => {
-      const late = () => {
-        isStopped = true;
-        connections.streak.recordStopped(startedAt);
-        stream.destroy(new Error("timed out waiting for a response"));
-      };
-      return startTimer(timeout, late, { isBackground: true });
+    const late = () => {
+      isStopped = true;
+      connections.streak.recordStopped(startedAt);
+      sent.destroy(new Error(TIMED_OUT));
     };
-    let cancelWatchdog = startWatchdog(sent);
-    const end = (/** @type {Error | undefined} */ error) => {
+    const cancelWatchdog = startTimer(timeout, late, { isBackground: true });
+    const fail = (/** @type {Error} */ error) => {
       isStopped = true;
       cancelWatchdog();
       sent.destroy();
-      error === undefined ? resolve() : reject(error);
+      reject(error);
     };
     sent.on("error", (error) => {
       if (!isStopped) {
         connections.streak.end();
       }
-      end(error);
+      fail(error);
     });
     const isAdmitted = (/** @type {import("node:http").IncomingMessage} */ response) => {
       try {
@@ -61,7 +79,7 @@ function runPipelined(connections, endpoint, requests, timeout, listener, onAddr
         admit(response, response.statusCode === 421 ? "wrong-cluster" : undefined);
         return true;
       } catch (error) {
-        end(/** @type {Error} */ (error));
+        fail(/** @type {Error} */ (error));
         return false;
       }
     };
@@ -71,43 +89,74 @@ function runPipelined(connections, endpoint, requests, timeout, listener, onAddr
       }
       const { statusCode = 0 } = response;
       const isForeign = statusCode < 500 && ![401, 403, 429].includes(statusCode);
-      end(new AttemptError(`${endpoint.text} does not support pipelining`, { isForeign }));
+      fail(new AttemptError(`${endpoint.text} does not support pipelining`, { isForeign }));
     });
-    sent.on("upgrade", (response, socket, head) => {
+    sent.on("upgrade", (response, socket) => {
       if (!isAdmitted(response)) {
         socket.destroy();
         return;
       }
-      const sentAt = clock.now();
-      const replies = new PipelineParser();
-      let count = 0;
-      const read = (/** @type {Buffer} */ part) => {
-        cancelWatchdog();
-        cancelWatchdog = startWatchdog(socket);
-        try {
-          for (const { status, body } of replies.feed(part)) {
-            const data = status === 200 ? JSON.parse(body) : {};
-            listener((requests[count++]?.expects ?? "") in data ? { data, sentAt } : undefined);
-          }
-        } catch (error) {
-          socket.destroy(/** @type {Error} */ (error));
-          return;
-        }
-        if (count >= requests.length) {
-          socket.destroy();
-          end(undefined);
-        }
-      };
-      socket.on("error", end);
-      socket.on("close", () => end(new Error("the connection was closed")));
-      socket.on("data", read);
-      socket.write(
-        requests.map(({ method, path }) => {
-          return `${method} ${path} HTTP/1.1\r\nHost: oarlock\r\nContent-Length: 0\r\n\r\n`;
-        }).join(""),
-      );
-      read(head);
+      cancelWatchdog();
+      resolve({ socket, address: socket.remoteAddress ?? "", identity });
     });
+  });
+}
+
+/**
+ * Sends one batch, and returns whether the connection can carry the next one.
+ * @param {Connections} connections
+ * @param {import("node:stream").Duplex} socket
+ * @param {readonly Request[]} requests
+ * @param {number} timeout
+ * @param {(reply: Reply | undefined) => void} listener
+ * @returns {Promise<boolean>}
+ */
+function exchange(connections, socket, requests, timeout, listener) {
+  return new Promise((resolve, reject) => {
+    const [startedAt, sentAt] = [performance.now(), clock.now()];
+    const replies = new PipelineParser();
+    let [count, isReusable] = [0, true];
+    const late = () => {
+      connections.streak.recordStopped(startedAt);
+      fail(new Error(TIMED_OUT));
+    };
+    let cancelWatchdog = startTimer(timeout, late, { isBackground: true });
+    // The socket keeps flowing without these listeners, so it closes when the node closes it.
+    const stop = () => {
+      cancelWatchdog();
+      socket.off("data", read).off("error", fail).off("close", closed);
+    };
+    const fail = (/** @type {Error} */ error) => {
+      stop();
+      socket.destroy();
+      reject(error);
+    };
+    const closed = () => fail(new Error("the connection was closed"));
+    const read = (/** @type {Buffer} */ part) => {
+      cancelWatchdog();
+      cancelWatchdog = startTimer(timeout, late, { isBackground: true });
+      connections.streak.end();
+      try {
+        for (const { status, body } of replies.feed(part)) {
+          // Except for an ended lease, the cause of a rejection would affect the next batch.
+          isReusable &&= [200, 404, 410].includes(status);
+          const data = status === 200 ? JSON.parse(body) : {};
+          listener((requests[count++]?.expects ?? "") in data ? { data, sentAt } : undefined);
+        }
+      } catch (error) {
+        return fail(/** @type {Error} */ (error));
+      }
+      if (count >= requests.length) {
+        stop();
+        resolve(isReusable);
+      }
+    };
+    socket.on("data", read).on("error", fail).on("close", closed);
+    socket.write(
+      requests.map(({ method, path }) => {
+        return `${method} ${path} HTTP/1.1\r\nHost: oarlock\r\nContent-Length: 0\r\n\r\n`;
+      }).join(""),
+    );
   });
 }
 

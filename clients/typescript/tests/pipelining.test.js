@@ -1,6 +1,7 @@
 // Connection use when one program holds many locks.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 
 import { timeouts } from "../src/attempt.js";
@@ -25,9 +26,11 @@ const now = clock.now.bind(clock);
 clock.now = () => now() + ahead;
 
 /** Makes the node accept pipelined connections, and respond to their renewals. */
-function upgrade(node) {
+function upgrade(t, node) {
   node.server.on("upgrade", (_request, socket) => {
+    t.after(() => socket.destroy());
     node.upgrades = (node.upgrades ?? 0) + 1;
+    node.pipelined = socket;
     socket.on("error", () => {});
     socket.write("HTTP/1.1 101 x\r\nConnection: upgrade\r\nUpgrade: oarlock-calls\r\n\r\n");
     let rest = "";
@@ -84,14 +87,39 @@ test("connections of a burst are reused", async (t) => {
 
 test("concurrent renewals are pipelined", async (t) => {
   const node = await start(t);
-  upgrade(node);
+  upgrade(t, node);
   const locks = await hold(clientOf(node), 300);
   const taken = node.connections;
   for (const rounds of [1, 2]) {
     await renew(locks);
     assert.equal(node.requests("POST", "renew").length, 300 * rounds);
-    assert.deepEqual([node.upgrades, node.connections], [rounds, taken + rounds]);
+    assert.deepEqual([node.upgrades, node.connections], [1, taken + 1]);
   }
+  await release(locks);
+});
+
+test("pipelined connection is replaced once the node has closed it", async (t) => {
+  const node = await start(t);
+  upgrade(t, node);
+  const locks = await hold(clientOf(node), 10);
+  await renew(locks);
+  await once(node.pipelined.end(), "close");
+  await renew(locks);
+  assert.equal(node.upgrades, 2);
+  await release(locks);
+});
+
+test("pipelined connection is replaced after a restore", async (t) => {
+  const node = await start(t);
+  upgrade(t, node);
+  const client = clientOf(node);
+  const locks = await hold(client, 10);
+  await renew(locks);
+  const headers = { "Oarlock-Cluster": "2".repeat(32) };
+  node.handler = (received) => ({ ...healthy(received), headers });
+  await client.lock("b", { ttl: TTL }, () => {});
+  await renew(locks);
+  assert.equal(node.upgrades, 2);
   await release(locks);
 });
 
