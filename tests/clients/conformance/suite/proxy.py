@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -13,6 +14,8 @@ from .mock_server import Response, problem
 ACQUIRE = b"POST /v1/locks"
 #: A header value that identifies a request for an event stream.
 STREAM = b"text/event-stream"
+#: The request line of a renewal, with its lease ID.
+RENEWAL = re.compile(rb"POST /v1/leases/([^/ ]+)/renew ")
 
 
 class Proxy:
@@ -36,6 +39,10 @@ class Proxy:
         self.intercept: Callable[[str], Response | None] = lambda _: None
         #: The heads of the plaintext requests that have arrived, in lower case.
         self.request_heads: list[str] = []
+        #: The number of connections that clients have opened.
+        self.accepted = 0
+        #: The IDs of the leases whose plaintext renewals were forwarded.
+        self.renewed_leases: set[bytes] = set()
         #: The port on which the proxy listens, once it has started.
         self.own_port = 0
         self._port = port
@@ -94,6 +101,7 @@ class Proxy:
         await asyncio.gather(*self._connections, return_exceptions=True)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.accepted += 1
         if self._is_cut:
             writer.close()
             return
@@ -152,6 +160,7 @@ class Proxy:
                 await asyncio.sleep(self.request_delay)
                 await self._flowing.wait()
                 if forwards():
+                    self.renewed_leases.update(RENEWAL.findall(part))
                     to_node.write(part)
                     await to_node.drain()
 
