@@ -16,7 +16,7 @@ export OARLOCK_PROOF=1
 # The modules have no dependencies.
 export GOPROXY=off GOTOOLCHAIN=local
 
-for module in clients/go tests/clients/conformance/go; do
+for module in clients/go tests/clients/conformance/go tests/perf/storms/load; do
     unformatted="$(gofmt -l "$module")"
     if [ -n "$unformatted" ]; then
         printf 'run gofmt -w on these files:\n%s\n' "$unformatted" >&2

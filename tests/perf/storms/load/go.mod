@@ -1,0 +1,7 @@
+module load
+
+go 1.19
+
+require oarlock v0.0.0
+
+replace oarlock => ../../../../clients/go
