@@ -1,17 +1,25 @@
 """Three nodes of one build behind HAProxy, with adjustable links and disks."""
 
 import contextlib
-import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import NamedTuple, TypeVar
 from urllib.parse import urlencode
 
 from clients import CLIENTS, TIMEOUT_S, Address, Connections
 from conditions import FOLLOWER, HAPROXY, LEADER, Condition
-from testbed import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, Cluster, LoadBalancer, delay, eventually, send_http
+from testbed import (
+    ALL_PROTOCOLS,
+    ONE_THREAD,
+    STABLE_TIMEOUTS,
+    Cluster,
+    LoadBalancer,
+    SlowDisk,
+    delay,
+    eventually,
+    send_http,
+)
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -35,18 +43,12 @@ class Deployment:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self._link = delay.Link()
-        self._sync_delay_file = cluster.directory / "sync-delay"
-
-        library = cluster.directory / "slow_sync.so"
-        source = Path(__file__).with_name("slow_sync.c")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True, timeout=120)
+        self._disk = SlowDisk(cluster.directory, "all")
 
         for node in cluster.nodes:
             node.advertised_peer_port = delay.start_proxy(cluster.cleanup, node.peer_port, self._link)
-        variables = {"LD_PRELOAD": str(library), "SYNC_DELAY_FILE": str(self._sync_delay_file)}
-        for node in cluster.nodes:
-            node.start("--new-cluster", variables=variables)
-        cluster.wait_until_ready()
+            node.launcher = self._disk.launcher
+        cluster.start()
         cluster.wait_for_highest_level()
 
         balancer = LoadBalancer(cluster)
@@ -73,7 +75,7 @@ class Deployment:
         """Sets the delays of the links and the disks, and checks that a write takes at least that long."""
         self._link.round_trip_ms = condition.round_trip_ms
         self._link.jitter_ms = condition.jitter_ms
-        self._sync_delay_file.write_text(str(condition.sync_ms))
+        self._disk.delay_syncs(condition.sync_ms)
 
         def acquire() -> bool:
             path = f"/v1/locks/check-{time.monotonic_ns()}"
@@ -85,8 +87,7 @@ class Deployment:
         elapsed_ms = 1000 * (time.monotonic() - started_at)
         if elapsed_ms < condition.round_trip_ms + condition.sync_ms:
             raise RuntimeError(
-                f"{self.cluster.program} bypasses the delays of {condition.name}: a write took {elapsed_ms:.0f} ms; "
-                "slow syncs need a dynamically linked binary"
+                f"{self.cluster.program} bypasses the delays of {condition.name}: a write took {elapsed_ms:.0f} ms"
             )
 
     def has_same_leader(self) -> bool:

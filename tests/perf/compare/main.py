@@ -2,7 +2,7 @@
 
 OARLOCK_BIN is the binary to measure. If it is not set, the `dist` binary is built. The servers keep their
 data under TMPDIR, which must be on the disk that the figures are for. The measurements take about
-5 minutes, or 7 with --baseline, and need an idle machine. If one of them fails, no figure is printed.
+7 minutes, or 10 with --baseline, and need an idle machine. If one of them fails, no figure is printed.
 """
 
 import argparse
@@ -18,8 +18,8 @@ from pathlib import Path
 import measure
 from measure import FULL, QUICK, Plan
 from report import render
-from results import BASELINE, ETCD, OARLOCK, REDIS, MeasurementError, Results
-from servers import DELAYED_LINK, System, read_version
+from results import BASELINE, ETCD, OARLOCK, REDIS, REGIONS_ROUND_TRIP_MS, MeasurementError, Results
+from servers import System, read_version
 from testbed import binary, delay
 
 LOAD_MANIFEST = Path(__file__).parent / "load/Cargo.toml"
@@ -134,8 +134,8 @@ def cargo_build(*arguments: str | Path) -> None:
 
 def measure_round_trip_ms(plan: Plan) -> float:
     """Returns the real round trip through a proxy. Fails if the proxy would distort the latencies."""
-    wanted_ms = DELAYED_LINK.round_trip_ms
-    round_trip_ms = delay.measure_round_trip_ms(DELAYED_LINK)
+    wanted_ms = REGIONS_ROUND_TRIP_MS
+    round_trip_ms = delay.measure_round_trip_ms(delay.Link(round_trip_ms=wanted_ms))
     if not wanted_ms <= round_trip_ms <= wanted_ms + plan.proxy_overhead_ms_max:
         raise MeasurementError(
             f"a round trip through the proxy takes {round_trip_ms:.1f} ms instead of {wanted_ms} ms; "

@@ -9,6 +9,7 @@ import json
 import math
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,16 +17,26 @@ from pathlib import Path
 from results import (
     DELAYED_CLIENTS,
     DELAYED_FOLLOWER,
+    DELAYED_HAND_OVER,
     DELAYED_LEADER,
     DELAYED_LEADER_CONCURRENT,
+    DELAYED_RANDOM,
+    DELAYED_TWO,
     FAILOVER,
     MEMORY,
+    REGIONS_ROUND_TRIP_MS,
+    SLOW_LEADER_DISK,
+    SLOW_SYNC_MS,
+    ZONES_CONCURRENT,
+    ZONES_RANDOM,
+    ZONES_ROUND_TRIP_MS,
+    ZONES_SYNC_MS,
     Figures,
     MeasurementError,
     Results,
     load_name,
 )
-from servers import DELAYED_LINK, Server, Servers, System, running
+from servers import Delays, Server, Servers, System, running
 from testbed import ENVIRONMENT, TIMEOUT_S
 
 
@@ -84,15 +95,23 @@ class Load:
     servers: Servers
 
     def throughput(
-        self, workload: str, clients: int, duration_ms: int, *, is_shared: bool = False, server: Server | None = None
+        self,
+        workload: str,
+        clients: int,
+        duration_ms: int,
+        *,
+        is_shared: bool = False,
+        server: Server | None = None,
+        pause_ms: int = 0,
     ) -> Figures:
-        """Runs a workload at `server`, or else at the leader."""
+        """Runs a workload at `server`, or else at the leader. `pause_ms` is the mean pause between two pairs."""
         params = {
             "workload": workload,
             "clients": clients,
             "is_shared": is_shared,
             "warmup_ms": self.plan.warmup_ms,
             "duration_ms": duration_ms,
+            "pause_ms": pause_ms,
             "server_pids": [member.pid for member in self.servers.members],
         }
         return self._run(server or self.servers.leader(), {"throughput": params})
@@ -132,8 +151,12 @@ def measure_system(plan: Plan, system: System, load_generator: Path, sharing_ord
             return
         yield FAILOVER, load.failover()
 
-    with running(system, has_stable_timeouts=plan.has_stable_timeouts, is_delayed=True) as servers:
-        yield from measure_delayed_latency(Load(load_generator, plan, system, servers))
+    with tempfile.TemporaryDirectory() as directory:
+        delays = Delays(Path(directory))
+        with running(system, has_stable_timeouts=plan.has_stable_timeouts, delays=delays) as servers:
+            load = Load(load_generator, plan, system, servers)
+            yield from measure_regions(load, delays)
+            yield from measure_zones(load, delays)
 
 
 def measure_throughput(load: Load, sharing_order: tuple[bool, bool]) -> Measurements:
@@ -153,15 +176,38 @@ def measure_throughput(load: Load, sharing_order: tuple[bool, bool]) -> Measurem
     yield from in_both_modes("renewals", plan.clients, plan.renewals_ms)
 
 
-def measure_delayed_latency(load: Load) -> Measurements:
-    """Measures a cluster whose nodes are a round trip apart. The clients are next to their node."""
-    for name, clients, find_server in (
-        (DELAYED_LEADER, 1, load.servers.leader),
-        (DELAYED_LEADER_CONCURRENT, DELAYED_CLIENTS, load.servers.leader),
-        (DELAYED_FOLLOWER, 1, load.servers.follower),
-    ):
-        figures = load.throughput("pairs", clients, load.plan.delayed_ms, server=find_server())
-        # A grant needs a quorum, and therefore at least one round trip.
-        if figures["p50_ms"] < DELAYED_LINK.round_trip_ms:
-            raise MeasurementError(f"the nodes of {load.system.name} bypass the delaying proxies: {figures}")
-        yield name, figures
+def measure_regions(load: Load, delays: Delays) -> Measurements:
+    """Measures a cluster whose nodes are far apart. The clients are next to their node."""
+    delays.apply(REGIONS_ROUND_TRIP_MS, sync_ms=0)
+    duration_ms = load.plan.delayed_ms
+
+    alone = load.throughput("pairs", 1, duration_ms)
+    # A grant needs a quorum, and therefore at least one round trip.
+    if alone["p50_ms"] < REGIONS_ROUND_TRIP_MS:
+        raise MeasurementError(f"the nodes of {load.system.name} bypass the delaying proxies: {alone}")
+    yield DELAYED_LEADER, alone
+
+    yield DELAYED_TWO, load.throughput("pairs", 2, duration_ms)
+    yield DELAYED_LEADER_CONCURRENT, load.throughput("pairs", DELAYED_CLIENTS, duration_ms)
+    yield DELAYED_RANDOM, load.throughput("pairs", DELAYED_CLIENTS, duration_ms, pause_ms=2 * REGIONS_ROUND_TRIP_MS)
+    yield DELAYED_FOLLOWER, load.throughput("pairs", 1, duration_ms, server=load.servers.follower())
+
+    contended = load.throughput("contended", DELAYED_CLIENTS, 2 * duration_ms)
+    yield DELAYED_HAND_OVER, {"ms_per_grant": 1000 / contended["per_s"]}
+
+
+def measure_zones(load: Load, delays: Delays) -> Measurements:
+    """Measures a cluster in three zones with network disks, and then with a failing disk at its leader."""
+    delays.apply(ZONES_ROUND_TRIP_MS, ZONES_SYNC_MS)
+    duration_ms = load.plan.delayed_ms
+    commit_ms = ZONES_ROUND_TRIP_MS + ZONES_SYNC_MS
+
+    concurrent = load.throughput("pairs", DELAYED_CLIENTS, duration_ms)
+    if concurrent["p50_ms"] < commit_ms:
+        raise MeasurementError(f"the nodes of {load.system.name} bypass the delays of their disks: {concurrent}")
+    yield ZONES_CONCURRENT, concurrent
+    yield ZONES_RANDOM, load.throughput("pairs", DELAYED_CLIENTS, duration_ms, pause_ms=10 * commit_ms)
+
+    leader = load.servers.leader()
+    delays.disks[load.servers.members.index(leader)].delay_syncs(SLOW_SYNC_MS)
+    yield SLOW_LEADER_DISK, load.throughput("pairs", 1, duration_ms, server=leader)

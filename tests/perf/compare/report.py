@@ -7,13 +7,22 @@ from results import (
     BASELINE,
     DELAYED_CLIENTS,
     DELAYED_FOLLOWER,
+    DELAYED_HAND_OVER,
     DELAYED_LEADER,
     DELAYED_LEADER_CONCURRENT,
+    DELAYED_RANDOM,
+    DELAYED_TWO,
     ETCD,
     FAILOVER,
     MEMORY,
     OARLOCK,
     REDIS,
+    SLOW_LEADER_DISK,
+    SLOW_SYNC_MS,
+    ZONES_CONCURRENT,
+    ZONES_RANDOM,
+    ZONES_ROUND_TRIP_MS,
+    ZONES_SYNC_MS,
     Results,
     load_name,
 )
@@ -82,6 +91,7 @@ def system_table(results: Results) -> str:
     """The figures that each system has once."""
     one_client = load_name("pairs", 1)
     delayed = f"Acquire p50 in ms with a round trip of {results.round_trip_ms:.1f} ms between the nodes"
+    zones = f"Acquire p50 in ms in three zones (round trip {ZONES_ROUND_TRIP_MS} ms, syncs {ZONES_SYNC_MS} ms slower)"
     rows = [
         ("Pairs/s, 1 client", one_client, "per_s"),
         ("Acquire p50 in ms, 1 client", one_client, "p50_ms"),
@@ -90,8 +100,14 @@ def system_table(results: Results) -> str:
         (f"Memory of the leader after {results.clients_max} clients, MiB", MEMORY, "mib"),
         ("Seconds without a grant after the leader is killed", FAILOVER, "without_grant_s"),
         (f"{delayed}, 1 client at the leader", DELAYED_LEADER, "p50_ms"),
+        ("The same, 2 clients at the leader", DELAYED_TWO, "p50_ms"),
         (f"The same, {DELAYED_CLIENTS} clients at the leader", DELAYED_LEADER_CONCURRENT, "p50_ms"),
+        ("The same, random arrivals at the leader", DELAYED_RANDOM, "p50_ms"),
         ("The same, 1 client at a follower", DELAYED_FOLLOWER, "p50_ms"),
+        ("Hand-over of a contended lock in ms, with that round trip", DELAYED_HAND_OVER, "ms_per_grant"),
+        (f"{zones}, {DELAYED_CLIENTS} clients", ZONES_CONCURRENT, "p50_ms"),
+        ("The same, random arrivals", ZONES_RANDOM, "p50_ms"),
+        (f"The same, 1 client, if the leader's syncs take {SLOW_SYNC_MS} ms", SLOW_LEADER_DISK, "p50_ms"),
     ]
 
     lines = []

@@ -11,9 +11,17 @@ ETCD, REDIS, OARLOCK, BASELINE = "etcd", "Redis", "oarlock", "baseline oarlock"
 #: The names of the measurements other than those of `load_name`.
 MEMORY, FAILOVER = "memory", "failover"
 DELAYED_LEADER, DELAYED_LEADER_CONCURRENT, DELAYED_FOLLOWER = "delayed leader", "delayed concurrent", "delayed follower"
+DELAYED_TWO, DELAYED_RANDOM, DELAYED_HAND_OVER = "delayed two", "delayed random", "delayed hand-over"
+ZONES_CONCURRENT, ZONES_RANDOM, SLOW_LEADER_DISK = "zones concurrent", "zones random", "slow leader disk"
 
-#: The number of clients of DELAYED_LEADER_CONCURRENT. Many more would measure the proxies' CPU time.
+#: The number of concurrent clients of a delayed system. Many more would measure the proxies' CPU time.
 DELAYED_CLIENTS = 8
+#: The round trip between regions.
+REGIONS_ROUND_TRIP_MS = 70
+#: The round trip between the zones of one region, and the time that their disks add to a sync.
+ZONES_ROUND_TRIP_MS, ZONES_SYNC_MS = 2, 3
+#: The time that a failing disk adds to a sync.
+SLOW_SYNC_MS = 200
 
 #: The values of one measurement, by name: `per_s`, `p50_ms` and so on.
 Figures = dict[str, float]

@@ -20,6 +20,7 @@ from testbed import (
     STABLE_TIMEOUTS,
     TIMEOUT_S,
     Cluster,
+    SlowDisk,
     delay,
     encode_redis,
     eventually,
@@ -33,8 +34,23 @@ ETCD_VERSION_MIN = (3, 5)
 #: The counterpart of `STABLE_TIMEOUTS`.
 ETCD_STABLE_TIMEOUTS = ["--heartbeat-interval=300", "--election-timeout=3000"]
 
-#: The link between the nodes of a delayed system.
-DELAYED_LINK = delay.Link(round_trip_ms=70)
+#: The number of nodes of a replicated system.
+NODES = 3
+
+
+class Delays:
+    """The links between the nodes of one system, and their disks."""
+
+    def __init__(self, directory: Path) -> None:
+        self.link = delay.Link()
+        #: In the order of `Servers.members`.
+        self.disks = [SlowDisk(directory, f"disk-{index}") for index in range(NODES)]
+
+    def apply(self, round_trip_ms: float, sync_ms: int) -> None:
+        """Sets the round trip between all nodes, and the time that all disks add to a sync."""
+        self.link.round_trip_ms = round_trip_ms
+        for disk in self.disks:
+            disk.delay_syncs(sync_ms)
 
 
 @dataclass(frozen=True)
@@ -96,22 +112,25 @@ def read_version(kind: str, program: str) -> str:
 
 
 @contextlib.contextmanager
-def running(system: System, *, has_stable_timeouts: bool, is_delayed: bool = False) -> Iterator[Servers]:
-    """Runs a system until the end of the block. With `is_delayed`, its nodes connect through proxies."""
+def running(system: System, *, has_stable_timeouts: bool, delays: Delays | None = None) -> Iterator[Servers]:
+    """Runs a system until the end of the block. With `delays`, its nodes connect through proxies."""
     with contextlib.ExitStack() as cleanup:
         if system.kind == "oarlock":
-            yield _start_oarlock(cleanup, system.program, has_stable_timeouts, is_delayed)
+            yield _start_oarlock(cleanup, system.program, has_stable_timeouts, delays)
         elif system.kind == "etcd":
-            yield _start_etcd(cleanup, system.program, has_stable_timeouts, is_delayed)
+            yield _start_etcd(cleanup, system.program, has_stable_timeouts, delays)
         else:
             yield _start_redis(cleanup, system.program)
 
 
-def _start_oarlock(cleanup: contextlib.ExitStack, program: str, has_stable_timeouts: bool, is_delayed: bool) -> Servers:
+def _start_oarlock(
+    cleanup: contextlib.ExitStack, program: str, has_stable_timeouts: bool, delays: Delays | None
+) -> Servers:
     cluster = cleanup.enter_context(Cluster(STABLE_TIMEOUTS if has_stable_timeouts else {}, program=program))
-    if is_delayed:
-        for node in cluster.nodes:
-            node.advertised_peer_port = delay.start_proxy(cleanup, node.peer_port, DELAYED_LINK)
+    if delays is not None:
+        for node, disk in zip(cluster.nodes, delays.disks, strict=True):
+            node.advertised_peer_port = delay.start_proxy(cleanup, node.peer_port, delays.link)
+            node.launcher = disk.launcher
     cluster.start()
     cluster.wait_for_highest_level()
 
@@ -119,18 +138,21 @@ def _start_oarlock(cleanup: contextlib.ExitStack, program: str, has_stable_timeo
     return Servers(members, lambda: members[cluster.leader().id - 1])
 
 
-def _start_etcd(cleanup: contextlib.ExitStack, program: str, has_stable_timeouts: bool, is_delayed: bool) -> Servers:
-    peer_ports = {f"member-{number}": reserve_port(cleanup) for number in (1, 2, 3)}
+def _start_etcd(
+    cleanup: contextlib.ExitStack, program: str, has_stable_timeouts: bool, delays: Delays | None
+) -> Servers:
+    peer_ports = {f"member-{number}": reserve_port(cleanup) for number in range(NODES)}
     advertised_urls = {
-        name: f"http://{HOST}:{delay.start_proxy(cleanup, port, DELAYED_LINK) if is_delayed else port}"
+        name: f"http://{HOST}:{port if delays is None else delay.start_proxy(cleanup, port, delays.link)}"
         for name, port in peer_ports.items()
     }
     initial_cluster = ",".join(f"{name}={url}" for name, url in advertised_urls.items())
 
     processes = {}
-    for name, peer_port in peer_ports.items():
+    for index, (name, peer_port) in enumerate(peer_ports.items()):
         address = f"{HOST}:{reserve_port(cleanup)}"
         command = [
+            *([] if delays is None else delays.disks[index].launcher),
             program,
             f"--name={name}",
             f"--listen-client-urls=http://{address}",

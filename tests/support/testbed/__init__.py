@@ -12,6 +12,7 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
     node.py       one process: its configuration, signals and HTTP API
     balancer.py   HAProxy in front of a cluster
     delay.py      a proxy that delays the connections between nodes
+    slow_disk.py  a launcher that delays the syncs of a server
     protocols.py  one HTTP request, and the encoding of a Redis command
     issuer.py     a stand-in for GitHub as the issuer of JWTs
     action.py     the GitHub action, without its download of a release
@@ -28,6 +29,7 @@ from .cluster import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, Cluster, create
 from .node import ENVIRONMENT, Node, Settings, binary
 from .ports import HOST, reserve_port
 from .protocols import RejectedError, Response, encode_redis, send_http
+from .slow_disk import SlowDisk
 from .waiting import TIMEOUT_S, eventually, eventually_async, in_thread
 
 __all__ = [
@@ -43,6 +45,7 @@ __all__ = [
     "RejectedError",
     "Response",
     "Settings",
+    "SlowDisk",
     "binary",
     "create_certificates",
     "encode_redis",

@@ -50,6 +50,8 @@ class Node:
         self.settings = dict(cluster.settings)
         #: The binary. A change takes effect at the next start.
         self.program = cluster.program
+        #: The words before the command, of a program that executes it.
+        self.launcher: list[str] = []
         self.is_paused = False
         #: `None` before the first start, and after `stop` or `kill`.
         self.process: subprocess.Popen[bytes] | None = None
@@ -91,7 +93,7 @@ class Node:
         """Starts the process with additional flags and environment variables. Does not wait for it."""
         command = [self.program, "serve", "--exit-with-stdin", "--config", str(self.write_config()), *flags]
         # A binary that was built with fault injection refuses to start without OARLOCK_PROOF.
-        self.spawn(command, {**ENVIRONMENT, "OARLOCK_PROOF": "1", **(variables or {})})
+        self.spawn([*self.launcher, *command], {**ENVIRONMENT, "OARLOCK_PROOF": "1", **(variables or {})})
 
     def spawn(self, command: Sequence[str], environment: Mapping[str, str], cwd: Path | None = None) -> None:
         """Starts a command as this node. The command must exit when its standard input is closed.

@@ -43,6 +43,7 @@ async fn run(workload: Workload) -> Result<()> {
         is_shared: false,
         warmup_ms: 0,
         duration_ms: 0,
+        pause_ms: 0,
         server_pids: Vec::new(),
     };
     let clients = connect::<BrokenClient>("", params.clients, params.is_shared).await?;

@@ -1,6 +1,6 @@
 //! Throughput, latency and CPU time in a closed loop: each client has one request in flight.
 //!
-//! The clients run without a pause from the warm-up to the end. The figures cover the operations
+//! The clients run from the warm-up to the end. The figures cover the operations
 //! that complete in a window after the warm-up.
 
 use std::sync::Arc;
@@ -24,6 +24,8 @@ pub(crate) struct ThroughputParams {
     pub(crate) is_shared: bool,
     pub(crate) warmup_ms: u64,
     pub(crate) duration_ms: u64,
+    /// The mean of a random pause after each pair, so that the clients do not fall into step.
+    pub(crate) pause_ms: u64,
     /// The processes whose CPU time counts as that of the servers.
     pub(crate) server_pids: Vec<u32>,
 }
@@ -81,7 +83,8 @@ pub(crate) async fn measure<C: LockClient>(
     let progress = Arc::new(Progress::default());
     let mut tasks = JoinSet::new();
     for (number, client) in clients.into_iter().enumerate() {
-        tasks.spawn(run_client(client, number, params.workload, Arc::clone(&progress)));
+        let progress = Arc::clone(&progress);
+        tasks.spawn(run_client(client, number, params.workload, params.pause_ms, progress));
     }
 
     let window = tokio::select! {
@@ -140,6 +143,7 @@ async fn run_client<C: LockClient>(
     mut client: C,
     number: usize,
     workload: Workload,
+    pause_ms: u64,
     progress: Arc<Progress>,
 ) -> Result<Vec<Duration>> {
     let mut latencies = Vec::new();
@@ -168,6 +172,9 @@ async fn run_client<C: LockClient>(
                 }
                 client.release(grant).await.context("a release failed")?;
                 record(latency);
+                if pause_ms > 0 {
+                    sleep(Duration::from_millis(fastrand::u64(..=2 * pause_ms))).await;
+                }
             }
         }
         Workload::Renewals => {
