@@ -117,11 +117,10 @@ impl Conditions {
         2 * self.latency_ms
     }
 
-    /// Returns the time limit of a plain write at a follower. It is forwarded, and then committed. Its
-    /// entry can wait for a sync in progress, but not for the entries in flight.
+    /// Returns the time limit of a plain write at a follower. It is forwarded, and then committed without
+    /// waiting for the entries in flight. Its sync can wait for others on the same disk.
     pub(crate) fn write_ms_max(self) -> u64 {
-        let commit_ms = self.round_trip_ms_max() + 2 * self.sync_ms;
-        self.round_trip_ms_max() + commit_ms + OVERHEAD_MS
+        2 * self.round_trip_ms_max() + 4 * self.sync_ms + OVERHEAD_MS
     }
 
     /// Whether a request that is sent now may arrive while its node is paused, or before that node
