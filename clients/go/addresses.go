@@ -32,7 +32,8 @@ type route struct {
 // transports has the Go client's HTTP connection pools for one cluster endpoint.
 type transports struct {
 	// Streams have their own pool, so that a long wait never takes the idle connection that the
-	// next renewal would use.
+	// next renewal would use. A client without locks waits on a connection of calls, and so needs only
+	// one for an acquire and its release.
 	calls   *pool
 	streams *http.Transport
 	// fresh dials for each request.

@@ -320,7 +320,7 @@ func (t *attempt) transmit(request *http.Request) (*http.Response, error) {
 	switch {
 	case t.request.atMostOnce || t.request.needsNewConnection || isStream && t.bypassesPool:
 		transport = transports.fresh
-	case isStream:
+	case isStream && (request.Method == http.MethodGet || t.nodes.heldLocks.Load() > 0):
 		transport = transports.streams
 	case t.bypassesPool:
 		transport = transports.calls.open()

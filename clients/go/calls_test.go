@@ -338,6 +338,16 @@ func TestConnectionsAreReused(t *testing.T) {
 	}
 }
 
+func TestAcquireWithAWaitSharesItsConnectionWithTheRelease(t *testing.T) {
+	node := newNode(t, healthy)
+	if err := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute)).Release(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if node.connected() != 1 {
+		t.Fatalf("%d connections", node.connected())
+	}
+}
+
 func TestClosedIdleConnectionCausesNoError(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)

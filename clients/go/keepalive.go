@@ -276,6 +276,8 @@ func (h *heldLeases) watch() {
 
 // renewals renews the leases at about a third of their TTL, until they end.
 func (h *heldLeases) renewals() {
+	h.client.nodes.heldLocks.Add(1)
+	defer h.client.nodes.heldLocks.Add(-1)
 	for {
 		// Add jitter, so that locks that were acquired together do not stay in lockstep.
 		due := sinceBoot() + maxDuration(jitter(h.left()/2, 0.7), h.minInterval())

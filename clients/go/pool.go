@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-// pool has the idle connections to one endpoint for requests other than streams.
+// pool has the idle connections to one endpoint for ordinary requests.
 //
 // A shared http.Transport dials for each request that finds no idle connection, gives the request
 // whichever connection becomes free first, and then cancels the dial. Under load, nearly every request
