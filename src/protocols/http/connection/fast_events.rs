@@ -10,7 +10,7 @@ use std::pin::pin;
 
 use axum::body::Body;
 use axum::http::StatusCode;
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use oarlock_observe::stopwatch::Stopwatch;
 
 use super::fast_parser::RawRequest;
@@ -59,17 +59,25 @@ impl FastPath<'_> {
         Ok(Some(must_close))
     }
 
-    /// Sends `output`, and then each event as it arrives. Returns false if the client disconnects first.
+    /// Appends the events to `output`, and sends it whenever no further event is ready. Returns false if
+    /// the client disconnects first.
     async fn stream_events(&mut self, events: Body, output: &mut Vec<u8>) -> io::Result<bool> {
         let mut events = events.into_data_stream();
         loop {
-            send(self.stream, output).await?;
-            output.clear();
-            match self.while_connected(pin!(events.next())).await {
-                Some(Some(event)) => write_chunk(&event.map_err(io::Error::other)?, output),
-                Some(None) => return Ok(true),
-                None => return Ok(false),
-            }
+            // The last event and the end of the body share a write. Go reuses a connection only then.
+            let next = if let Some(next) = events.next().now_or_never() {
+                next
+            } else {
+                send(self.stream, output).await?;
+                output.clear();
+                let Some(next) = self.while_connected(pin!(events.next())).await else {
+                    return Ok(false);
+                };
+                next
+            };
+
+            let Some(event) = next else { return Ok(true) };
+            write_chunk(&event.map_err(io::Error::other)?, output);
         }
     }
 }

@@ -51,10 +51,8 @@ async fn waiter_gets_its_position_and_then_its_grant() {
         response += &next_input(&mut client).await;
     }
     node.delete(&format!("/v1/leases/{}", text(&holder["lease_id"]))).await.ok();
-    while !response.ends_with("\r\n0\r\n\r\n") {
-        response += &next_input(&mut client).await;
-    }
-    assert!(response.contains("event: granted\n"), "{response}");
+    let rest = next_input(&mut client).await;
+    assert!(rest.contains("event: granted\n") && rest.ends_with("\r\n0\r\n\r\n"), "{rest}");
     assert_on_fast_path(&mut client).await;
 }
 
