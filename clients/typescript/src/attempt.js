@@ -364,7 +364,7 @@ class Attempt {
     if (last === undefined) {
       throw new AttemptError(`${this.endpoint.text}: the event stream ended early`);
     }
-    drain(response);
+    await drain(response);
     const statusCode = last.kind === "granted" ? 200 : JSON.parse(last.data).status;
     return this.#parse({ statusCode }, last.data, sentAt);
   }

@@ -469,16 +469,20 @@ async function* readEvents(response, alive) {
 }
 
 /**
- * Drains a stream after its final event, so that its connection can be reused.
+ * Drains a stream after its final event, so that its connection can be reused. If the end has
+ * arrived already, this waits the few ticks until the connection is free for the next request.
  * @param {IncomingMessage} response
  */
-function drain(response) {
+async function drain(response) {
   response.socket.unref();
   const late = setTimeout(() => response.destroy(), STREAM_END_MAX).unref();
   response.once("close", () => clearTimeout(late));
   // Errors after the final event do not matter.
   response.on("error", () => {});
   response.resume();
+  if (response.complete && !response.destroyed) {
+    await new Promise((resolve) => response.once("close", resolve));
+  }
 }
 
 module.exports = {

@@ -16,6 +16,7 @@ import { longer } from "../src/nodes.js";
 import { addresses } from "../src/settings.js";
 import {
   CUT,
+  events,
   eventually,
   HANG,
   healthy,
@@ -298,6 +299,15 @@ test("connections are reused", async (t) => {
     await client.lock("a", () => {});
   }
   assert.deepEqual([node.received.length, node.connections], [10, 1]);
+});
+
+test("an acquire with a wait shares its connection with the release", async (t) => {
+  const node = await start(t, (received) => {
+    return received.method === "POST" ? events([["granted", lease()]]) : healthy(received);
+  });
+  const lock = await new Client({ endpoints: node.endpoint }).acquire("a", { wait: "1m" });
+  await lock.release();
+  assert.deepEqual([node.received.length, node.connections], [2, 1]);
 });
 
 test("closed idle connection causes no error", async (t) => {
