@@ -85,7 +85,7 @@ impl Conditions {
                 Unsteadiness::Steps(_) => 2,
                 Unsteadiness::Jitter(_) | Unsteadiness::Stalls { .. } => 3,
             };
-            if conditions.write_ms_max() + retries * conditions.round_trip_ms_max() <= DEADLINE_MS {
+            if conditions.step_ms_max() + retries * conditions.round_trip_ms_max() <= DEADLINE_MS {
                 return conditions;
             }
         }
@@ -98,7 +98,7 @@ impl Conditions {
 
     /// Whether several clients can take turns with reading and writing one key within their deadline.
     pub(crate) fn is_fast(self) -> bool {
-        self.write_ms_max() < DEADLINE_MS / 9
+        self.step_ms_max() < DEADLINE_MS / 6
     }
 
     pub(crate) fn round_trip_ms_max(self) -> u64 {
@@ -121,6 +121,12 @@ impl Conditions {
     /// waiting for the entries in flight. Its sync can wait for others on the same disk.
     pub(crate) fn write_ms_max(self) -> u64 {
         2 * self.round_trip_ms_max() + 4 * self.sync_ms + OVERHEAD_MS
+    }
+
+    /// Returns the time limit of a read or a write at a follower. A read also waits for the heartbeat in
+    /// flight.
+    pub(crate) fn step_ms_max(self) -> u64 {
+        self.write_ms_max() + self.round_trip_ms_max()
     }
 
     /// Whether a request that is sent now may arrive while its node is paused, or before that node

@@ -43,7 +43,7 @@ impl Admin {
         let token =
             if self.env.auth_required { self.create_credentials().await } else { String::new() };
         // A follower that does not know a new credential yet needs further round trips.
-        sleep_ms(self.env.ordinary.map_or(0, Conditions::write_ms_max)).await;
+        sleep_ms(self.env.ordinary.map_or(0, Conditions::step_ms_max)).await;
         self.env.access_token.get_or_init(|| token);
     }
 

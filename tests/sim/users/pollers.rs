@@ -244,7 +244,7 @@ impl Poller {
 
         let sent_at = self.env.now.ms();
         let Some(conditions) = self.env.ordinary else { return };
-        sleep_ms(2 * conditions.write_ms_max()).await;
+        sleep_ms(2 * conditions.step_ms_max()).await;
         if conditions.may_meet_stall(sent_at) {
             // Connecting has taken until a stall, which may have stopped the release.
             self.env.oracle().allow_leftover(self.recipe.lock(), &self.name);

@@ -128,6 +128,14 @@ impl Request {
         }
     }
 
+    /// Whether a plain request only reads.
+    pub(super) fn is_plain_read(&self) -> bool {
+        match self {
+            Self::Http { target, .. } => target.starts_with("GET "),
+            Self::Redis(commands) => commands[0][0] == "GET",
+        }
+    }
+
     pub(super) fn may_block(&self) -> bool {
         matches!(self, Self::Redis(commands) if commands[0][0] == "BLMOVE")
     }

@@ -183,7 +183,7 @@ impl JobRunner {
     /// Under ordinary conditions, a TTL has to leave time for the slowest renewal.
     fn draw_ttl_ms(&mut self) -> u64 {
         let ttl_ms = *self.random.pick(&[1_000, 3_000, 8_000]);
-        ttl_ms.max(self.env.ordinary.map_or(0, |conditions| 6 * conditions.write_ms_max()))
+        ttl_ms.max(self.env.ordinary.map_or(0, |conditions| 6 * conditions.step_ms_max()))
     }
 
     /// Returns the time after which a job is canceled if it has no lock yet. Some are canceled while

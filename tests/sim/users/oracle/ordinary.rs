@@ -47,16 +47,24 @@ impl UserOracle {
         let shown = format_args!("{request:?}");
         if !request.is_plain() && !is_successful_compare_script(request, response) {
             self.check_duration(sent_at, STEPS_MAX.max(request.commands()), &shown);
-        } else if lock(&self.run_oracle).leader == Some(node) {
-            self.check_time_limit(sent_at, |it| it.write_ms_max() - it.forwarding_ms(), &shown);
-        } else {
-            self.check_duration(sent_at, 1, &shown);
+            return;
         }
+
+        let is_at_leader = lock(&self.run_oracle).leader == Some(node);
+        let limit_ms = |conditions: Conditions| {
+            let at_follower_ms = if request.is_plain_read() {
+                conditions.step_ms_max()
+            } else {
+                conditions.write_ms_max()
+            };
+            if is_at_leader { at_follower_ms - conditions.forwarding_ms() } else { at_follower_ms }
+        };
+        self.check_time_limit(sent_at, limit_ms, &shown);
     }
 
     /// Checks the time of a request that needs this many reads or commits in a row.
     pub(crate) fn check_duration(&self, sent_at: u64, steps: u64, request: &dyn Display) {
-        self.check_time_limit(sent_at, |conditions| steps * conditions.write_ms_max(), request);
+        self.check_time_limit(sent_at, |conditions| steps * conditions.step_ms_max(), request);
     }
 
     /// If the conditions are unsteady, the leader rejects any number of attempts as late, and only the
@@ -83,9 +91,7 @@ impl UserOracle {
         let hold = &self.holds[id];
         let has_ended = match hold.end {
             // The TTL may have expired before the release could arrive.
-            Some((_, EndReason::Expired)) => {
-                hold.valid_until <= sent_at + conditions.write_ms_max()
-            }
+            Some((_, EndReason::Expired)) => hold.valid_until <= sent_at + conditions.step_ms_max(),
             Some(_) => true,
             None => false,
         };
