@@ -96,7 +96,7 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 	}
 	return &nodes{
 		budgets:  budgets,
-		turns:    newRenewalTurns(),
+		turns:    newRenewalTurns(settings.endpoints),
 		settings: settings,
 		credentials: &credentials{
 			read: settings.read, warn: warn, tokens: newJWTFallback(settings.token),
@@ -263,10 +263,13 @@ func (s *retryState) follow(
 			if newest.isSilent() {
 				s.call.binding.streak.end()
 			}
-			if s.request.isLeaseRenewal && s.nodes.turns.hasRenewed(newest.endpoint, *hedgeDelay) {
+			if s.request.isLeaseRenewal && s.nodes.turns.isOnlyEndpointWorking(*hedgeDelay) {
 				s.nodes.avoidAddress(newest)
 			} else {
 				s.nodes.avoid(newest)
+			}
+			if !s.nodes.turns.hasSingleEndpoint {
+				s.lateEndpoint = newest.endpoint
 			}
 			if !s.request.isLeaseRenewal {
 				*hedgeDelay = longer(*hedgeDelay)
@@ -311,6 +314,8 @@ type retryState struct {
 	// A renewal's turn is either a slot of this semaphore, or an idle connection to offeredEndpoint.
 	slot            semaphore
 	offeredEndpoint string
+	// lateEndpoint is the endpoint of the last late attempt, unless the client has no other endpoint.
+	lateEndpoint string
 }
 
 func newRetryState(ctx context.Context, call *clusterCall, request *request) *retryState {

@@ -16,8 +16,12 @@ import (
 //	a connection    Another renewal has just succeeded on it. It is good for one attempt.
 //
 // While no node responds, only the renewals with a slot open connections. Each success then adds a
-// connection for the others, until there are enough. While renewals succeed, a late one is no reason
-// for a further handshake or for closing connections: its retry waits for a connection that works.
+// connection for the others, until there are enough.
+//
+// A late renewal leaves its endpoint, and its retry takes no connection there. A node that slows down
+// still renews locks with a long TTL in time, while a lock with a short TTL would expire. A client
+// with a single endpoint has no other node to try. While renewals succeed there, a late renewal closes
+// no connections, and its retry waits for a working connection instead of starting a handshake.
 const (
 	// connectingRenewalsMax is the number of slots. A process with a fifth of a core finishes that
 	// many TLS handshakes well within the hedging delay.
@@ -32,17 +36,16 @@ type renewalTurns struct {
 	// which a lock with a much shorter TTL would not survive.
 	slots [paceClasses + 1]semaphore
 	// connections has the endpoint of each idle connection that a renewal has left.
-	connections chan string
+	connections       chan string
+	hasSingleEndpoint bool
 
 	mutex sync.Mutex
-	// renewedAt has the time of the last successful renewal by endpoint, and for any under anyEndpoint.
-	renewedAt map[string]time.Time
+	// renewedAt is the time of the last successful renewal.
+	renewedAt time.Time
 }
 
-const anyEndpoint = ""
-
-func newRenewalTurns() *renewalTurns {
-	turns := &renewalTurns{connections: make(chan string, callsMax()), renewedAt: map[string]time.Time{}}
+func newRenewalTurns(endpoints []string) *renewalTurns {
+	turns := &renewalTurns{connections: make(chan string, callsMax()), hasSingleEndpoint: len(endpoints) == 1}
 	for class := range turns.slots {
 		turns.slots[class] = make(semaphore, connectingRenewalsMax)
 	}
@@ -52,7 +55,7 @@ func newRenewalTurns() *renewalTurns {
 // addConnection offers the connection of a successful renewal to the next one.
 func (t *renewalTurns) addConnection(endpoint string) {
 	t.mutex.Lock()
-	t.renewedAt[endpoint], t.renewedAt[anyEndpoint] = time.Now(), time.Now()
+	t.renewedAt = time.Now()
 	t.mutex.Unlock()
 	select {
 	case t.connections <- endpoint:
@@ -60,26 +63,32 @@ func (t *renewalTurns) addConnection(endpoint string) {
 	}
 }
 
-// hasRenewed reports whether a renewal has succeeded at an endpoint within the last pace.
-func (t *renewalTurns) hasRenewed(endpoint string, pace time.Duration) bool {
+// isOnlyEndpointWorking reports whether the client has a single endpoint, and a renewal has succeeded
+// there within the last pace.
+func (t *renewalTurns) isOnlyEndpointWorking(pace time.Duration) bool {
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
-	return time.Since(t.renewedAt[endpoint]) < pace
+	return t.hasSingleEndpoint && time.Since(t.renewedAt) < pace
 }
 
-// takeConnection returns the endpoint of an offered connection, or "" if there is none.
-func (t *renewalTurns) takeConnection() string {
-	select {
-	case endpoint := <-t.connections:
-		return endpoint
-	default:
-		return ""
+// takeConnection returns the endpoint of an offered connection, or "" if there is none. It discards
+// the offers for lateEndpoint that it finds on the way. Their connections stay in the pool.
+func (t *renewalTurns) takeConnection(lateEndpoint string) string {
+	for {
+		select {
+		case endpoint := <-t.connections:
+			if endpoint != lateEndpoint {
+				return endpoint
+			}
+		default:
+			return ""
+		}
 	}
 }
 
 // forgetConnections withdraws the offers after a failure, which closes idle connections.
 func (t *renewalTurns) forgetConnections() {
-	for t.takeConnection() != "" {
+	for t.takeConnection("") != "" {
 	}
 }
 
@@ -89,7 +98,7 @@ func (s *retryState) awaitTurn(
 	ctx context.Context, pace time.Duration, results <-chan *attempt, pending *int,
 ) (*reply, error) {
 	turns := s.nodes.turns
-	if s.offeredEndpoint = turns.takeConnection(); s.offeredEndpoint != "" {
+	if s.offeredEndpoint = turns.takeConnection(s.lateEndpoint); s.offeredEndpoint != "" {
 		return nil, nil
 	}
 
@@ -97,7 +106,7 @@ func (s *retryState) awaitTurn(
 	for {
 		var nextPace <-chan time.Time
 		if s.slot != nil {
-			if *pending == 0 || !turns.hasRenewed(anyEndpoint, pace) {
+			if *pending == 0 || !turns.isOnlyEndpointWorking(pace) {
 				return nil, nil
 			}
 			slots, nextPace = nil, time.After(pace)
@@ -107,8 +116,11 @@ func (s *retryState) awaitTurn(
 		case slots <- struct{}{}:
 			s.slot = slots
 			return nil, nil
-		case s.offeredEndpoint = <-turns.connections:
-			return nil, nil
+		case endpoint := <-turns.connections:
+			if endpoint != s.lateEndpoint {
+				s.offeredEndpoint = endpoint
+				return nil, nil
+			}
 		case done := <-results:
 			*pending--
 			if reply, err := s.evaluate(ctx, done); reply != nil || err != nil {

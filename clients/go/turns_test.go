@@ -124,6 +124,36 @@ func TestLateRenewalIsRetriedOnTheConnectionOfOthers(t *testing.T) {
 	})
 }
 
+func TestLateRenewalLeavesANodeAtWhichOthersSucceed(t *testing.T) {
+	withEscalation(t, []float64{0.2, 1, 5}, func(t testing.TB, pace time.Duration) {
+		slow, other := newNode(t, func(*received) responder { return hangs }), newNode(t, healthy)
+		client, late := newClient(t, slow.endpoint, other.endpoint), make(chan error, 1)
+		go func() { late <- renewWithPace(client, pace, 4*pace) }()
+		eventually(t, "the renewal hangs", func() bool { return len(slow.requests("POST", "")) > 0 })
+		eventually(t, "it has ended", func() bool {
+			client.nodes.turns.addConnection(slow.endpoint)
+			return len(late) > 0
+		})
+		if err, count := <-late, len(slow.requests("POST", "")); err != nil || count != 1 {
+			t.Fatalf("got %v after %d attempts at the slow node; want a retry at the other node", err, count)
+		}
+		if first := client.nodes.inOrder()[0]; first != other.endpoint {
+			t.Fatalf("later calls start at %s; want %s", first, other.endpoint)
+		}
+	})
+}
+
+func TestRetryOfALateRenewalSkipsOffersOfItsEndpoint(t *testing.T) {
+	client := newClient(t, "slow:1", "other:1")
+	state, turns := &retryState{nodes: client.nodes, lateEndpoint: "slow:1"}, client.nodes.turns
+	turns.addConnection("slow:1")
+	turns.addConnection("other:1")
+	_, _ = state.awaitTurn(ctx, hedgeDelayMax, nil, new(int))
+	if state.offeredEndpoint != "other:1" {
+		t.Fatalf("got the offer %q", state.offeredEndpoint)
+	}
+}
+
 func TestConnectionsOfABurstAreKept(t *testing.T) {
 	const count = 3 * connectingRenewalsMax
 	var arrived, finished sync.WaitGroup
