@@ -17,6 +17,7 @@ from oarlock import Client, Lock, _connections, _pem, _renewal
 from oarlock._engine import Work, engine
 from oarlock._priority import set_priority
 from oarlock._turns import CONNECTING_RENEWALS_MAX as SLOTS
+from oarlock._turns import RenewalTurn, RenewalTurns
 
 #: Long enough that no renewal is due during a test.
 TTL = 3_000
@@ -88,6 +89,33 @@ class OneLateRenewal(WithNodes):
         eventually("the first renewal hangs", lambda: node.requests("POST", "renew"))
         eventually("it ends", lambda: renew_now([other]).ended.wait(pace) and retried.is_set)
         self.assertEqual(node.connections, 2)
+
+    @with_escalation(0.2, 1, 5)
+    def test_late_renewal_leaves_a_node_at_which_others_succeed(self, pace: float) -> None:
+        slow, fast = self.node(), self.node()
+        client = Client(f"{slow.endpoint},{fast.endpoint}")
+        with mock.patch.object(_renewal, "HEDGE_DELAY_MAX", pace):
+            late, other = (client.lock(name, ttl=TTL).acquire() for name in "ab")
+        hangs = iter([HANG])
+        slow.handler = lambda request: next(hangs, None) or healthy(request)
+
+        retried = renew_now([late]).ended
+        eventually("the first renewal hangs", lambda: slow.requests("POST", "renew"))
+        eventually("it ends", lambda: renew_now([other]).ended.wait(pace) and retried.is_set)
+        self.assertTrue(fast.requests("POST", "renew"))
+
+    def test_retry_of_a_late_renewal_skips_offers_of_its_endpoint(self) -> None:
+        slow, other = mock.sentinel.slow, mock.sentinel.other
+        turns, turn = RenewalTurns(has_single_endpoint=False), RenewalTurn(1)
+        turn.late_endpoint = slow
+        turns.add_connection(slow)
+        turns.add_connection(other)
+
+        async def request() -> None:
+            await turns.request(turn)
+
+        asyncio.run(request())
+        self.assertIs(turn.endpoint, other)
 
 
 class QueuedNode(Node):

@@ -145,7 +145,7 @@ class Nodes:
         self._slots = asyncio.Semaphore(calls_max())
         self._renewal_slots = asyncio.Semaphore(calls_max())
         self._release_slots = asyncio.Semaphore(calls_max())
-        self._turns = RenewalTurns()
+        self._turns = RenewalTurns(has_single_endpoint=len(self._endpoints) == 1)
 
     async def send(self, request: Request, call: Call) -> Reply:
         """Sends a request with retries, and returns the reply."""
@@ -375,7 +375,7 @@ class Nodes:
             return None
         granted = self._turns.request(turn)
         while not granted.done() and (left := state.left) > 0:
-            if turn.has_slot and not (waiting and self._turns.working_endpoints(turn.pace)):
+            if turn.has_slot and not (waiting and self._turns.is_only_endpoint_working(turn.pace)):
                 self._turns.withdraw(turn)
                 break
             limit = min(left, turn.pace) if turn.has_slot else left
@@ -480,8 +480,10 @@ class Nodes:
             self.connections.idle(failed.endpoint).avoid(failed.address)
 
     def _avoid_late(self, late: Attempt, turn: RenewalTurn | None) -> None:
-        """Like `avoid`, but a late renewal keeps an endpoint at which other renewals succeed."""
-        if turn is None or late.endpoint not in self._turns.working_endpoints(turn.pace):
+        """Like `avoid`, but a late renewal keeps the only endpoint while others succeed there."""
+        if turn is not None:
+            turn.late_endpoint = late.endpoint
+        if turn is None or not self._turns.is_only_endpoint_working(turn.pace):
             self.avoid(late)
         elif late.address:
             self.connections.idle(late.endpoint).try_last(late.address)

@@ -9,13 +9,18 @@ suffice for many locks at a long round trip. An attempt therefore needs one of t
     a connection   Another renewal has just succeeded on it. It is good for one attempt.
 
 While no node responds, only the renewals with a slot open connections. Each success then adds a
-connection for the others, until there are enough. While renewals succeed, a late one is no reason
-for a further handshake or for closing connections: its retry waits for a connection that works.
+connection for the others, until there are enough.
+
+A late renewal leaves its endpoint, and its retry takes no connection there. A node that slows down
+still renews locks with a long TTL in time, while a lock with a short TTL would expire. A client
+with a single endpoint has no other node to try. While renewals succeed there, a late renewal closes
+no connections, and its retry waits for a working connection instead of starting a handshake.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, deque
 
 from . import _clock
@@ -38,17 +43,20 @@ class RenewalTurn:
         self.has_slot = False
         #: The endpoint with an idle connection for the next attempt, if one was offered.
         self.endpoint: Endpoint | None = None
+        #: The endpoint of the last late attempt.
+        self.late_endpoint: Endpoint | None = None
 
 
 class RenewalTurns:
     """The turns of the renewals for one cluster. Used only on the background event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_single_endpoint: bool) -> None:
+        self._has_single_endpoint = has_single_endpoint
         self._used_slots: Counter[int] = Counter()
         #: The endpoint of each idle connection that a renewal has left.
         self._connections: deque[Endpoint] = deque(maxlen=calls_max())
-        #: The monotonic time of the last successful renewal, by endpoint.
-        self._renewed_at: dict[Endpoint, float] = {}
+        #: The monotonic time of the last successful renewal.
+        self._renewed_at = -math.inf
         self._waiting: dict[RenewalTurn, asyncio.Future[None]] = {}
 
     def request(self, turn: RenewalTurn) -> asyncio.Future[None]:
@@ -74,14 +82,13 @@ class RenewalTurns:
 
     def add_connection(self, endpoint: Endpoint) -> None:
         """Offers the connection of a successful renewal to the next one."""
-        self._renewed_at[endpoint] = _clock.monotonic()
+        self._renewed_at = _clock.monotonic()
         self._connections.append(endpoint)
         self._grant_next()
 
-    def working_endpoints(self, pace: float) -> list[Endpoint]:
-        """Returns the endpoints at which a renewal has succeeded within the last pace."""
-        since = _clock.monotonic() - pace
-        return [endpoint for endpoint, at in self._renewed_at.items() if at > since]
+    def is_only_endpoint_working(self, pace: float) -> bool:
+        """Returns whether there is a single endpoint, with a renewal within the last pace."""
+        return self._has_single_endpoint and _clock.monotonic() - self._renewed_at < pace
 
     def forget_connections(self) -> None:
         """Withdraws the offers after a failure, which closes idle connections."""
@@ -94,9 +101,11 @@ class RenewalTurns:
                 return
 
     def _try_grant(self, turn: RenewalTurn) -> bool:
-        if self._connections:
-            turn.endpoint = self._connections.popleft()
-            return True
+        for endpoint in self._connections:
+            if self._has_single_endpoint or endpoint != turn.late_endpoint:
+                self._connections.remove(endpoint)
+                turn.endpoint = endpoint
+                return True
         if turn.has_slot or self._used_slots[turn.pace_class] >= CONNECTING_RENEWALS_MAX:
             return False
         self._used_slots[turn.pace_class] += 1
