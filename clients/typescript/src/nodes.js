@@ -118,7 +118,7 @@ class Nodes {
   #pipelineRetryAt = 0;
   #limiters;
   #timeout;
-  #turns = new RenewalTurns();
+  #turns;
 
   /**
    * @param {Settings} settings
@@ -131,6 +131,7 @@ class Nodes {
     this.#connections = new Connections(settings, binding);
     this.quorumHint = this.#connections.quorumHint;
     this.#endpoints = settings.endpoints;
+    this.#turns = new RenewalTurns(settings.endpoints);
     /** Identifies the cluster within this process. */
     this.cluster = settings.endpoints.map(({ text }) => text).sort().join();
     this.#limiters = limitersByCluster.get(this.cluster) ?? {
@@ -347,7 +348,7 @@ class Nodes {
   async #waitForTurn(turn, state, running, isBackground) {
     const granted = this.#turns.request(turn);
     while (turn.isWaiting && performance.now() < state.ends) {
-      const expectsOffer = running.size > 0 && this.#turns.workingEndpoints(turn.pace).length > 0;
+      const expectsOffer = running.size > 0 && this.#turns.isOnlyEndpointWorking(turn.pace);
       if (turn.hasSlot && !expectsOffer) {
         this.#turns.withdraw(turn);
         break;
@@ -548,12 +549,15 @@ class Nodes {
   }
 
   /**
-   * Like `avoid`, but a late renewal keeps an endpoint at which other renewals succeed.
+   * Like `avoid`, but a late renewal keeps the only endpoint while others succeed there.
    * @param {Attempt} late
    * @param {RenewalTurn | undefined} turn
    */
   #avoidLate(late, turn) {
-    if (turn !== undefined && this.#turns.workingEndpoints(turn.pace).includes(late.endpoint)) {
+    if (turn !== undefined) {
+      turn.lateEndpoint = late.endpoint;
+    }
+    if (turn !== undefined && this.#turns.isOnlyEndpointWorking(turn.pace)) {
       this.#connections.tryLast(late.endpoint, late.address);
     } else {
       this.avoid(late);

@@ -9,8 +9,12 @@
 //     a connection   Another renewal has just succeeded on it. It is good for one attempt.
 //
 // While no node responds, only the renewals with a slot open connections. Each success then adds a
-// connection for the others, until there are enough. While renewals succeed, a late one is no reason
-// for a further handshake or for closing connections: its retry waits for a connection that works.
+// connection for the others, until there are enough.
+//
+// A late renewal leaves its endpoint, and its retry takes no connection there. A node that slows down
+// still renews locks with a long TTL in time, while a lock with a short TTL would expire. A client
+// with a single endpoint has no other node to try. While renewals succeed there, a late renewal closes
+// no connections, and its retry waits for a working connection instead of starting a handshake.
 
 "use strict";
 
@@ -30,6 +34,8 @@ class RenewalTurn {
   hasSlot = false;
   /** @type {Endpoint | undefined} Has an idle connection for the next attempt, if one was offered. */
   endpoint;
+  /** @type {Endpoint | undefined} The endpoint of the last late attempt. */
+  lateEndpoint;
   /** Whether its request has been neither granted nor withdrawn. */
   isWaiting = false;
 
@@ -50,10 +56,16 @@ class RenewalTurns {
   #usedSlots = new Map();
   /** @type {Endpoint[]} The endpoint of each idle connection that a renewal has left. */
   #connections = [];
-  /** @type {Map<Endpoint, number>} The `performance.now()` of the last successful renewal. */
-  #renewedAt = new Map();
+  /** The `performance.now()` of the last successful renewal. */
+  #renewedAt = -Infinity;
   /** @type {Map<RenewalTurn, () => void>} */
   #waiting = new Map();
+  #hasSingleEndpoint;
+
+  /** @param {readonly Endpoint[]} endpoints */
+  constructor(endpoints) {
+    this.#hasSingleEndpoint = endpoints.length === 1;
+  }
 
   /**
    * Resolves when the renewal gets a connection or a new slot.
@@ -98,7 +110,7 @@ class RenewalTurns {
    * @param {Endpoint} endpoint
    */
   addConnection(endpoint) {
-    this.#renewedAt.set(endpoint, performance.now());
+    this.#renewedAt = performance.now();
     if (this.#connections.length < limits.calls) {
       this.#connections.push(endpoint);
       this.#grantNext();
@@ -106,12 +118,12 @@ class RenewalTurns {
   }
 
   /**
-   * Returns the endpoints at which a renewal has succeeded within the last pace.
+   * Returns whether the client has a single endpoint, and a renewal has succeeded there within the
+   * last pace.
    * @param {number} pace
    */
-  workingEndpoints(pace) {
-    const since = performance.now() - pace;
-    return [...this.#renewedAt].filter(([, at]) => at > since).map(([endpoint]) => endpoint);
+  isOnlyEndpointWorking(pace) {
+    return this.#hasSingleEndpoint && performance.now() - this.#renewedAt < pace;
   }
 
   /** Withdraws the offers after a failure, which closes idle connections. */
@@ -130,8 +142,11 @@ class RenewalTurns {
 
   /** @param {RenewalTurn} turn */
   #tryGrant(turn) {
-    turn.endpoint = this.#connections.shift();
-    if (turn.endpoint !== undefined) {
+    const offer = this.#connections.findIndex((endpoint) => {
+      return this.#hasSingleEndpoint || endpoint !== turn.lateEndpoint;
+    });
+    if (offer >= 0) {
+      [turn.endpoint] = this.#connections.splice(offer, 1);
       return true;
     }
     const used = this.#usedSlots.get(turn.paceClass) ?? 0;

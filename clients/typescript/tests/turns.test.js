@@ -8,7 +8,7 @@ import { test } from "node:test";
 import { Client } from "../src/index.mjs";
 import { Nodes } from "../src/nodes.js";
 import { readSettings } from "../src/settings.js";
-import { CONNECTING_RENEWALS_MAX as SLOTS } from "../src/turns.js";
+import { CONNECTING_RENEWALS_MAX as SLOTS, RenewalTurn, RenewalTurns } from "../src/turns.js";
 import { CERTIFICATE, PRIVATE_KEY } from "./certificate.js";
 import {
   eventually,
@@ -80,6 +80,30 @@ test("late renewal is retried on the connection of others", async (t) => {
     await eventually("it has ended", async () => await renew() && isRenewed);
     assert.equal(node.connections, 2);
   });
+});
+
+test("late renewal leaves a node at which others succeed", async (t) => {
+  await withEscalation([200, 1_000, 5_000], async (hedgeDelay) => {
+    const slow = await start(t, (it) => slow.received.length === 1 ? HANG : healthy(it));
+    const fast = await start(t);
+    const endpoints = `${slow.endpoint},${fast.endpoint}`;
+    const nodes = new Nodes(readSettings({ endpoints }, {}), TIMEOUT);
+    const renew = () => nodes.send(RENEWAL, TIMEOUT, { hedgeDelay, purpose: "renewal" });
+    let reply;
+    renew().then((found) => reply = found);
+    await eventually("the first renewal hangs", () => slow.received.length > 0);
+    await eventually("it has ended", async () => await renew() && reply);
+    assert.equal(reply.source.endpoint.text, fast.endpoint);
+  });
+});
+
+test("retry of a late renewal skips offers of its endpoint", async () => {
+  const [turns, turn] = [new RenewalTurns(["slow", "other"]), new RenewalTurn(1_000)];
+  turn.lateEndpoint = "slow";
+  turns.addConnection("slow");
+  turns.addConnection("other");
+  await turns.request(turn);
+  assert.equal(turn.endpoint, "other");
 });
 
 test("hedged call keeps a slow handshake", async (t) => {
