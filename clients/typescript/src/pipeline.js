@@ -2,6 +2,7 @@
 
 "use strict";
 
+const { IDLE_MAX } = require("./agent.js");
 const { AttemptError } = require("./attempt.js");
 const { performance } = require("./builtins.js");
 const { clock } = require("./clock.js");
@@ -97,6 +98,9 @@ function upgrade(connections, endpoint, timeout, onAddress) {
         return;
       }
       cancelWatchdog();
+      // The node closes an idle connection. If the network has dropped the connection silently, only
+      // TCP keep-alive ends it, because there may be no further batch.
+      socket.setKeepAlive(true, IDLE_MAX);
       resolve({ socket, address: socket.remoteAddress ?? "", identity });
     });
   });

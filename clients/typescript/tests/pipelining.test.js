@@ -2,8 +2,10 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { Socket } from "node:net";
 import { test } from "node:test";
 
+import { IDLE_MAX } from "../src/agent.js";
 import { timeouts } from "../src/attempt.js";
 import { ClusterBinding } from "../src/binding.js";
 import { clock } from "../src/clock.js";
@@ -107,6 +109,17 @@ test("pipelined connection is replaced once the node has closed it", async (t) =
   await renew(locks);
   assert.equal(node.upgrades, 2);
   await release(locks);
+});
+
+test("pipelined connection has TCP keep-alive", async (t) => {
+  const node = await start(t);
+  upgrade(t, node);
+  const { mock } = t.mock.method(Socket.prototype, "setKeepAlive");
+  const locks = await hold(clientOf(node), 10);
+  await renew(locks);
+  const call = mock.calls.findLast((it) => it.this.localPort === node.pipelined.remotePort);
+  await release(locks);
+  assert.deepEqual(call?.arguments, [true, IDLE_MAX]);
 });
 
 test("pipelined connection is replaced after a restore", async (t) => {
