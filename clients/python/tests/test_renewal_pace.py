@@ -48,11 +48,12 @@ class SlowProcess(WithNodes):
         client.inspect("a")
         self.assertEqual((len(first.received), second.connections), (2, 0))
 
-    def test_burst_in_a_slow_process_uses_few_connections(self) -> None:
+    @with_escalation(0.02, 0.1, 0.5)
+    def test_burst_in_a_slow_process_uses_few_connections(self, work_per_request: float) -> None:
         node, dumps = self.node(), json.dumps
 
         def slow_dumps(body: dict) -> str:
-            time.sleep(0.02 if "request_id" in body else 0)
+            time.sleep(work_per_request if "request_id" in body else 0)
             return dumps(body)
 
         async def burst() -> None:
