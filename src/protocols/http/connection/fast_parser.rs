@@ -195,6 +195,10 @@ impl OwnedRequest {
         })
     }
 
+    pub(crate) fn is_renewal(&self) -> bool {
+        matches!(self.kind, FastPathOp::Renew | FastPathOp::RenewSession)
+    }
+
     pub(crate) fn as_raw(&self) -> RawRequest<'_> {
         RawRequest {
             kind: self.kind,

@@ -100,7 +100,6 @@ pub(crate) async fn serve(
             }
 
             let was_busy = !inflight.is_empty();
-            let was_full = !inflight.has_capacity();
             inflight.poll(context, &mut output);
             if was_busy && inflight.is_empty() {
                 app.client.end_request();
@@ -110,7 +109,7 @@ pub(crate) async fn serve(
             // response.
             input.has_ended |= closing.load(Ordering::Acquire);
 
-            if was_full && inflight.unfinished() < inflight.share.commands() {
+            if input.postponed.is_some() && inflight.unfinished() < inflight.share.commands() {
                 return Poll::Ready(NextStep::SendAndYield);
             }
             inflight.shrink_share();
@@ -243,10 +242,12 @@ impl<'a> InflightRequests<'a> {
         self.ordered.is_empty() && self.numbered.is_empty()
     }
 
-    fn has_capacity(&self) -> bool {
+    /// A renewal needs no room in the window. With its share alone, a client with many locks would
+    /// lose them to the pipelines of others.
+    fn has_capacity_for(&self, request: &ParsedRequest) -> bool {
         self.ordered.len() < ORDERED_MAX
             && self.numbered.len() < NUMBERED_MAX
-            && self.share.has_room()
+            && (self.share.has_room() || request.as_ref().is_ok_and(OwnedRequest::is_renewal))
     }
 
     /// The number of requests that count toward the node's window. Those that wait for a lock do not,
@@ -270,27 +271,27 @@ impl<'a> InflightRequests<'a> {
         let RequestContexts { peer, authorization, .. } = *contexts;
         let mut is_first = true;
         loop {
-            while self.has_capacity()
-                && let Some(request) = input.next()
-            {
-                // A single request has nothing to share a batch with, so it is sent
-                // individually. Numbered requests in flight do not count: they may just be
-                // waiting for a lock.
-                let is_only_request = is_first && self.ordered.is_empty() && input.bytes.is_empty();
-                is_first = false;
-                let app = contexts.for_request(is_only_request);
-
-                let is_numbered = request.as_ref().is_ok_and(|request| request.number.is_some());
-                // Unlike `Box::pin`, this builds the large future in its box, without copies.
-                let response =
-                    Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
-                self.push(is_numbered, Box::into_pin(response));
+            let Some(request) = input.next() else {
+                if input.has_ended || input.poll_more(stream, context).is_pending() {
+                    return;
+                }
+                continue;
+            };
+            if !self.has_capacity_for(&request) {
+                input.postponed = Some(request);
+                return;
             }
 
-            let may_read = self.has_capacity() && !input.has_ended;
-            if !may_read || input.poll_more(stream, context).is_pending() {
-                break;
-            }
+            // A single request has nothing to share a batch with, so it is sent individually.
+            // Numbered requests in flight do not count: they may just be waiting for a lock.
+            let is_only_request = is_first && self.ordered.is_empty() && input.bytes.is_empty();
+            is_first = false;
+            let app = contexts.for_request(is_only_request);
+
+            let is_numbered = request.as_ref().is_ok_and(|request| request.number.is_some());
+            // Unlike `Box::pin`, this builds the large future in its box, without copies.
+            let response = Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
+            self.push(is_numbered, Box::into_pin(response));
         }
     }
 
@@ -345,6 +346,8 @@ async fn close(stream: &mut TimeoutStream) -> io::Result<()> {
 /// The read buffer of a multiplexed connection, and the state of its input.
 #[derive(Default)]
 struct Input {
+    /// The next request, if it has been parsed and there was no capacity for it.
+    postponed: Option<ParsedRequest>,
     bytes: BytesMut,
     /// Whether to stop reading requests.
     has_ended: bool,
@@ -356,7 +359,10 @@ struct Input {
 impl Input {
     /// Removes the next complete request from the buffer. No further request is read after an
     /// unsupported one.
-    fn next(&mut self) -> Option<Result<OwnedRequest, UnsupportedRequest>> {
+    fn next(&mut self) -> Option<ParsedRequest> {
+        if self.postponed.is_some() {
+            return self.postponed.take();
+        }
         if self.bytes.is_empty() {
             return None;
         }
@@ -388,9 +394,12 @@ impl Input {
         self.has_ended = true;
         self.is_disconnected = true;
         self.error = error;
+        self.postponed = None;
         self.bytes.clear();
     }
 }
+
+type ParsedRequest = Result<OwnedRequest, UnsupportedRequest>;
 
 /// A request that a multiplexed connection does not accept, or a malformed one.
 #[derive(Debug)]
@@ -401,7 +410,7 @@ async fn handle(
     app: &App,
     peer: &Peer,
     authorization: Option<&str>,
-    request: Result<OwnedRequest, UnsupportedRequest>,
+    request: ParsedRequest,
 ) -> Response {
     let mut number = None;
     let result = match &request {

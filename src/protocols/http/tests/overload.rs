@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures_util::FutureExt as _;
 use oarlock_service::REQUEST_DEADLINE;
+use oarlock_service::replicator::Leadership;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Node;
 use super::connections::{TEST_TIMEOUT, post, read_response, start_server_with_tls};
@@ -75,6 +76,25 @@ async fn multiplexed_connection_is_slowed_by_a_full_window_and_misses_no_deadlin
         let responses = read_responses(&mut client, 40).await;
         assert!(responses.iter().all(|(status, _)| *status == 200), "{responses:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewals_of_a_multiplexed_connection_are_not_slowed_by_a_full_window() {
+    let node = Node::new();
+    let (lease, _) = node.acquire("/v1/locks/a").await;
+    // Without a leader, each request ends one deadline after it has started.
+    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let _others = crowd(&node.service.pipelines, 4);
+    let (mut client, _) = connect(&node);
+    upgrade(&mut client).await;
+
+    let started_at = Instant::now();
+    let requests = format!("POST /v1/leases/{lease}/renew HTTP/1.1\r\n\r\n").repeat(40);
+    client.write_all(requests.as_bytes()).await.expect("a write");
+
+    let responses = read_responses(&mut client, 40).await;
+    assert!(responses.iter().all(|(status, _)| *status == 503), "{responses:?}");
+    assert_eq!(started_at.elapsed().as_secs() / REQUEST_DEADLINE.as_secs(), 1);
 }
 
 #[tokio::test]
