@@ -26,8 +26,12 @@ use crate::net::owner::{owner, with_subject};
 
 /// TTL of an uploaded chunk until its state is committed.
 const CHUNK_TTL_MS: u64 = 10 * 60 * 1_000;
-/// Number of chunks that one request to the leader reads or writes: as many as fit into a transaction.
-const CHUNKS_PER_REQUEST: usize = TRANSACT_BYTES_MAX / PAYLOAD_BYTES_MAX;
+/// Limits each read to 1 MiB.
+const CHUNKS_PER_READ: usize = 16;
+/// Limits each upload to 256 KiB. On a slow link, a larger log entry would delay the writes of other
+/// clients, and the heartbeats.
+const CHUNKS_PER_UPLOAD: usize = 4;
+const _: () = assert!(CHUNKS_PER_UPLOAD * PAYLOAD_BYTES_MAX <= TRANSACT_BYTES_MAX);
 /// Number of attempts to read a chunked state while other clients keep replacing it.
 const READ_ATTEMPTS_MAX: usize = 5;
 
@@ -180,7 +184,7 @@ impl Backend<'_> {
 
             let mut compressed = Vec::new();
             let mut chunks_read = 0;
-            for batch in names.chunks(CHUNKS_PER_REQUEST) {
+            for batch in names.chunks(CHUNKS_PER_READ) {
                 for chunk in self.payloads(batch).await? {
                     chunks_read += 1;
                     compressed.extend_from_slice(chunk.as_bytes());
@@ -321,7 +325,7 @@ impl Backend<'_> {
         // `anonymous` owns them only if the lock has no holder.
         let mut uploaded = Vec::new();
         let upload = async {
-            for batch in chunks.chunks(CHUNKS_PER_REQUEST) {
+            for batch in chunks.chunks(CHUNKS_PER_UPLOAD) {
                 self.upload_chunks(batch, anonymous).await?;
                 uploaded.extend(batch.iter().map(|(name, _)| name.clone()));
             }

@@ -237,7 +237,7 @@ fn noise(length: usize) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_state_is_uploaded_in_one_commit_per_mebibyte() {
+async fn large_state_is_uploaded_with_four_chunks_per_commit() {
     let commit = std::time::Duration::from_millis(100);
     let solo = single_node::SingleNode::new();
     let node = Node(Terraform::new(single_node::serve(&solo)));
@@ -246,7 +246,7 @@ async fn large_state_is_uploaded_in_one_commit_per_mebibyte() {
     // This compresses to 1.1 MiB. The last commit replaces the state.
     let started_at = tokio::time::Instant::now();
     assert_eq!(node.send("POST", NAME, noise(1_500_000)).await.0, 200);
-    assert_eq!(started_at.elapsed(), 3 * commit);
+    assert_eq!(started_at.elapsed(), 6 * commit);
 }
 
 #[tokio::test]
