@@ -11,8 +11,9 @@ use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::Client;
-use crate::error::{ClientError, response_error};
+use crate::error::{ClientError, STARTING, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
+use crate::request::classify::is_starting;
 use crate::request::json::{decode, is_body_of};
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
@@ -125,7 +126,11 @@ impl Client {
                     if status.is_client_error() {
                         return Err(error);
                     }
-                    error.to_string()
+                    if is_starting(&body) {
+                        format!("{STARTING}{error}")
+                    } else {
+                        error.to_string()
+                    }
                 }
                 Err(error) => error.to_string(),
             };

@@ -17,6 +17,9 @@ const CERTIFICATE_REFUSED: &str = "certificate-refused";
 pub(crate) const OVERLOADED: &str = "overloaded, retry later: ";
 /// Marks a `not-upgraded` response in the message of [`ClientError::Unreachable`].
 pub(crate) const NOT_UPGRADED: &str = "rejected until all nodes are upgraded: ";
+/// Marks the response of a node that waits to bootstrap, join or restore, in the message of a failed
+/// attempt.
+pub(crate) const STARTING: &str = "still starting: ";
 /// Marks the rejection of an expired ID token in the message of a failed attempt.
 pub(crate) const ID_TOKEN_EXPIRED: &str = "waiting for a new ID token: ";
 /// Starts the message of a call that has found another cluster at all endpoints.
@@ -128,6 +131,14 @@ impl ClientError {
     /// support the feature.
     pub fn is_not_upgraded(&self) -> bool {
         matches!(self, Self::Unreachable(reason) if reason.contains(NOT_UPGRADED))
+    }
+
+    /// If a node kept rejecting the request because it waits to bootstrap, join or restore, returns
+    /// the message from that node's reason on. The errors of further endpoints follow the reason.
+    #[doc(hidden)]
+    pub fn starting_reason(&self) -> Option<&str> {
+        let Self::Unreachable(message) = self else { return None };
+        message.split_once(STARTING).map(|(_, reason)| reason)
     }
 
     /// Whether the nodes kept rejecting the request until the deadline because the ID token of

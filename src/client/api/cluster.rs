@@ -48,6 +48,26 @@ impl Client {
         Ok(status.diagnostics)
     }
 
+    /// Returns the results of [`Client::cluster`], [`Client::silent_members`] and
+    /// [`Client::diagnostics`] from one response. Separate requests may reach different nodes.
+    #[doc(hidden)]
+    pub async fn cluster_with_details(
+        &self,
+    ) -> Result<(Cluster, Vec<u64>, Option<Diagnostics>), ClientError> {
+        /// The whole response of `GET /v1/cluster`. [`Cluster`] cannot gain a field.
+        #[derive(serde::Deserialize)]
+        struct Response {
+            #[serde(flatten)]
+            cluster: Cluster,
+            #[serde(default)]
+            silent: Vec<u64>,
+            diagnostics: Option<Diagnostics>,
+        }
+
+        let Response { cluster, silent, diagnostics } = self.get("/v1/cluster").await?;
+        Ok((cluster, silent, diagnostics))
+    }
+
     /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.
     pub async fn stoppages(&self) -> Result<Stoppages, ClientError> {
         self.get("/v1/cluster/stoppages").await

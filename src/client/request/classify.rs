@@ -4,7 +4,9 @@ use hyper::StatusCode;
 
 use crate::auth::id_token::RefreshedIdToken;
 use crate::client::Client;
-use crate::error::{ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, response_error_at};
+use crate::error::{
+    ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, STARTING, response_error_at,
+};
 use crate::transport::connection::{AttemptError, RawResponse, gateway_error};
 use crate::wire::{Fate, Problem, ProblemExtensions};
 
@@ -74,13 +76,20 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
         return Err(AttemptError::Ambiguous(problem.detail));
     }
 
-    // `ClientError::is_overloaded` and `is_not_upgraded` search the message for these prefixes.
+    // `ClientError::is_overloaded`, `is_not_upgraded` and `starting_reason` search the message for
+    // these prefixes.
     let reason = match problem.kind.as_str() {
         "overloaded" => format!("{OVERLOADED}{}", problem.detail),
         "not-upgraded" => format!("{NOT_UPGRADED}{}", problem.detail),
+        "not-ready" if is_starting(&body) => format!("{STARTING}{}", problem.detail),
         _ => problem.detail,
     };
     Err(AttemptError::NotApplied(reason))
+}
+
+/// Whether the body of an error response says that the node waits to bootstrap, join or restore.
+pub(crate) fn is_starting(body: &[u8]) -> bool {
+    serde_json::from_slice::<serde_json::Value>(body).is_ok_and(|fields| fields["starting"] == true)
 }
 
 /// Whether the nodes rejected the client's access token or certificate.

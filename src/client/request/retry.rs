@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
+use hyper::header::CONNECTION;
 use hyper::http::request::Builder;
 use hyper::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -376,10 +377,18 @@ impl Client {
         // A gateway may serve `/livez` itself, or not route it at all. Unless it is a server error
         // or the rejection of the cluster ID, any response shows that the connection works.
         let status = response.status();
+        let is_closing = response.headers().get(CONNECTION).is_some_and(|value| value == "close");
         if status.is_server_error() || status == StatusCode::MISDIRECTED_REQUEST {
             classify(connection.read(response, request.is_success_body).await?)?;
         } else {
             read_response(response).await?;
+        }
+
+        // A starting node serves one request on each connection, and so do some gateways.
+        if is_closing {
+            drop(connection);
+            let opening = self.nodes.open(context.node, context.attempts_in_flight, self.binding());
+            return self.within_budget(request, &context, opening).await;
         }
         Ok(connection)
     }
