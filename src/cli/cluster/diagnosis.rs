@@ -9,13 +9,14 @@
 //! own settings fail to connect, and aborts a command only if every running node has such a
 //! problem.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use hyper::StatusCode;
-use oarlock_client::wire::{Cluster, Problem, ProblemExtensions, Stoppage};
+use oarlock_client::wire::{Cluster, Diagnostics, Problem, ProblemExtensions, Stoppage};
 use oarlock_client::{ClientError, Identity, Options, dial};
 use oarlock_tls::cert_store::authority;
 use oarlock_tls::explain::explain;
@@ -37,7 +38,7 @@ pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
 /// Time without a response after which a node is checked for a protocol mismatch.
 const EXAMINED_AFTER: Duration = Duration::from_millis(300);
 
-const NO_LEADER: &str = "no node is in contact with a leader";
+pub(crate) const NO_LEADER: &str = "no node is in contact with a leader";
 
 /// The reason why a node returned no usable response when the CLI probed it to diagnose a
 /// connection problem, such as a missing access token or a TLS mismatch.
@@ -57,6 +58,8 @@ pub(crate) enum ProbeError {
     Insecure(String),
     /// The address responded, but not as a node does.
     UnexpectedResponse(String),
+    /// The node is running, but waits to bootstrap, join or restore. Contains its reason.
+    Starting(String),
     /// The DNS lookup failed, or has not finished.
     Unresolved(String),
     /// The TCP connection failed.
@@ -87,6 +90,7 @@ impl fmt::Display for ProbeError {
             }
             Self::NeedsToken(message)
             | Self::BadCertificate(message)
+            | Self::Starting(message)
             | Self::Unresolved(message)
             | Self::NotListening(message)
             | Self::Unresponsive(message) => f.write_str(message),
@@ -102,6 +106,10 @@ impl ProbeError {
 
     pub(crate) fn is_unresolved(&self) -> bool {
         matches!(self, Self::Unresolved(_))
+    }
+
+    pub(crate) fn is_starting(&self) -> bool {
+        matches!(self, Self::Starting(_))
     }
 
     /// Returns true if something other than a node responded. The endpoint may be wrong, but its
@@ -129,8 +137,45 @@ impl ProbeError {
     }
 }
 
+/// Lists the nodes that are starting with their reasons, and then the addresses of the other
+/// failures. Returns `None` if no node is starting.
+pub(crate) fn describe_starting_nodes(failures: &[(&str, &ProbeError)]) -> Option<String> {
+    let mut addresses_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut others = Vec::new();
+    for &(address, error) in failures {
+        match error {
+            ProbeError::Starting(reason) => {
+                addresses_by_reason.entry(reason).or_default().push(address);
+            }
+            _ => others.push(error.label(address)),
+        }
+    }
+    if addresses_by_reason.is_empty() {
+        return None;
+    }
+
+    let mut descriptions = Vec::new();
+    for (reason, addresses) in addresses_by_reason {
+        descriptions.push(format!("{}: {reason}", addresses.join(", ")));
+    }
+    if !others.is_empty() {
+        descriptions.push(format!("unreachable: {}", others.join(", ")));
+    }
+    Some(descriptions.join("; "))
+}
+
+/// One response of `GET /v1/cluster`. All its parts are from the same node, also behind a load
+/// balancer.
+pub(crate) struct NodeStatus {
+    pub(crate) cluster: Cluster,
+    /// The members that the node cannot reach.
+    pub(crate) silent: Vec<u64>,
+    /// `None` if the node runs a release before 0.5.0.
+    pub(crate) diagnostics: Option<Diagnostics>,
+}
+
 /// Queries the cluster status from one node.
-pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster, ProbeError> {
+pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<NodeStatus, ProbeError> {
     // A DNS lookup can take much longer than `NODE_DEADLINE`, so it runs first. The connections
     // below reuse its result.
     let time_limit = globals.timeout().max(NODE_DEADLINE);
@@ -144,11 +189,14 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster
         examine(globals, address).await
     };
     let response = tokio::select! {
-        response = client.cluster() => response,
+        response = client.cluster_with_details() => response,
         Some(error) = examination => return Err(error),
     };
 
-    response.map_err(|error| match error {
+    if let Some(reason) = response.as_ref().err().and_then(ClientError::starting_reason) {
+        return Err(ProbeError::Starting(reason.to_owned()));
+    }
+    let (cluster, silent, diagnostics) = response.map_err(|error| match error {
         // These two rejections get their own advice: the node wants a token and none was sent, or
         // it wants TLS.
         ClientError::Refused(problem) if problem.status == 401 && globals.is_anonymous() => {
@@ -161,14 +209,15 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster
         ClientError::Unreachable(message) | ClientError::Unknown(message) => {
             ProbeError::Unresponsive(message)
         }
-    })
+    })?;
+    Ok(NodeStatus { cluster, silent, diagnostics })
 }
 
 /// Queries the cluster status from the given nodes concurrently.
-pub(crate) async fn query_all(
+async fn query_all(
     globals: &GlobalArgs,
     addresses: Vec<String>,
-) -> Vec<(String, Result<Cluster, ProbeError>)> {
+) -> Vec<(String, Result<NodeStatus, ProbeError>)> {
     let requests = addresses.into_iter().map(|address| async {
         let response = query(globals, &address).await;
         (address, response)
@@ -439,7 +488,8 @@ async fn find_tls_mismatch(globals: &GlobalArgs, mut addresses: Vec<String>) -> 
     // Most slow commands are just waiting for a lock, and one probe is enough to confirm that.
     let first = addresses.drain(..1).collect();
     let mut results = query_all(globals, first).await;
-    if results.iter().any(|(_, response)| response.is_ok()) {
+    if results.iter().any(|(_, response)| matches!(response, Ok(_) | Err(ProbeError::Starting(_))))
+    {
         return None;
     }
     results.extend(query_all(globals, addresses).await);
@@ -464,6 +514,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs, mut addresses: Vec<String>) -> 
                 | ProbeError::Rejected(_)
                 | ProbeError::Insecure(_)
                 | ProbeError::UnexpectedResponse(_)
+                | ProbeError::Starting(_)
                 | ProbeError::Unresponsive(_),
             ) => {
                 return None;

@@ -1,26 +1,14 @@
 //! Reports whether an operator has pinned the feature level of a cluster.
 
-use oarlock_client::wire::{Cluster, Level};
-use tokio::time::timeout;
+use oarlock_client::wire::Level;
 
 use crate::cli::cluster::diagnosis::NODE_DEADLINE;
 use crate::cli::cluster::global_args::GlobalArgs;
 
-/// Queries the feature level from the node that returned `cluster`. Returns `None` on any error,
-/// for example from a node of an earlier release.
-pub(crate) async fn level_of(globals: &GlobalArgs, cluster: &Cluster) -> Option<Level> {
-    // The address that the member advertises may be unreachable from here, so it is used only if
-    // it is also one of the endpoints.
-    let responder = cluster.members.iter().find(|member| member.id == cluster.node_id);
-    let client = match responder {
-        Some(member) if globals.addresses().contains(&member.api_address) => {
-            globals.client_at(&member.api_address, NODE_DEADLINE)
-        }
-        Some(_) | None => globals.client(),
-    };
-
-    let response = timeout(NODE_DEADLINE, client.level()).await.ok()?;
-    response.ok()
+/// Queries the feature level from one node, preferably the leader: only the leader reports the pins
+/// of all members. Returns `None` on any error, for example from a node of an earlier release.
+pub(crate) async fn level_at(globals: &GlobalArgs, address: &str) -> Option<Level> {
+    globals.client_at(address, NODE_DEADLINE).level().await.ok()
 }
 
 /// Describes the members that pin the level, if they prevent it from rising.

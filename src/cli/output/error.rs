@@ -257,6 +257,10 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(ref reason) if reason.contains("quorum") => {
                 Self::unreachable(format!("{error}; run `oarlock status`"))
             }
+            // The endpoints are right, and the node's reason has the next step.
+            ClientError::Unreachable(_) if error.starting_reason().is_some() => {
+                Self::unreachable(error.to_string())
+            }
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, or run `oarlock status`"))
             }

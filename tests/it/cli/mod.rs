@@ -16,6 +16,7 @@ mod habits;
 mod id_token;
 mod late_grants;
 mod lost_quorum;
+mod member_health;
 mod message_independence;
 mod misread_input;
 mod named_holder_rules;

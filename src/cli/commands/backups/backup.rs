@@ -140,11 +140,13 @@ async fn request_backup(client: &Client) -> Result<Download, CliError> {
         .await;
     let error = match response {
         Ok(download) => return Ok(download),
-        Err(error) => CliError::from(error),
+        Err(error) => error,
     };
 
-    // A rejection, such as a missing permission, does not suggest a lost quorum.
-    if !error.is_no_response() {
+    // Neither a starting node nor a rejection, such as a missing permission, suggests a lost quorum.
+    let is_starting = error.starting_reason().is_some();
+    let error = CliError::from(error);
+    if is_starting || !error.is_no_response() {
         return Err(error);
     }
     Err(error.with_advice(

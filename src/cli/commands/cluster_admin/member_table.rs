@@ -3,6 +3,7 @@
 use oarlock_client::wire::Member;
 use serde::Serialize;
 
+use super::member_health::MemberHealth;
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table, plain};
 
@@ -13,17 +14,19 @@ pub(super) struct MemberList {
     pub(super) members: Vec<Member>,
     /// The members that the responding node, usually the leader, cannot reach.
     pub(super) silent: Vec<u64>,
+    /// The judgement of each member, in the order of `members`.
+    pub(super) health: Vec<MemberHealth>,
 }
 
 /// Renders the members as a table for a terminal.
 pub(super) fn draw(list: &MemberList, screen: &Screen) -> String {
-    let rows = list.members.iter().map(|member| {
-        let lag = match member.lag_entries {
-            _ if list.silent.contains(&member.id) => (Style::Alarm, "unreachable".to_owned()),
+    let rows = list.members.iter().zip(&list.health).map(|(member, health)| {
+        let lag = match (&health.detail, member.lag_entries) {
+            (Some(mark), _) => (Style::Alarm, mark.clone()),
             // Only the leader knows the lag.
-            None => plain("-"),
-            Some(0) => plain("0"),
-            Some(entries) => (Style::Warning, entries.to_string()),
+            (None, None) => plain("-"),
+            (None, Some(0)) => plain("0"),
+            (None, Some(entries)) => (Style::Warning, entries.to_string()),
         };
         [
             plain(member.id.to_string()),
@@ -34,14 +37,14 @@ pub(super) fn draw(list: &MemberList, screen: &Screen) -> String {
         ]
     });
 
-    // On a narrow screen, the addresses are shortened in the middle (`Fit::Name`). The other
-    // columns are truncated only as a last resort.
+    // On a narrow screen, the addresses are shortened in the middle (`Fit::Name`), and a long mark
+    // is wrapped. The other columns are truncated only as a last resort.
     let columns = [
         ("ID", Fit::Whole),
         ("ROLE", Fit::Whole),
         ("API", Fit::Name),
         ("PEERS", Fit::Name),
-        ("BEHIND", Fit::Whole),
+        ("BEHIND", Fit::Lines(usize::MAX)),
     ];
     Table::new(columns, rows).draw(screen)
 }

@@ -11,11 +11,12 @@ use oarlock_client::{Client, ClientError};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
 use tokio::time::timeout;
 
-use crate::cli::cluster::diagnosis::NODE_DEADLINE;
+use crate::cli::cluster::diagnosis::{NODE_DEADLINE, ProbeError};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::probe;
+use crate::cli::commands::cluster_admin::member_health;
 use crate::cli::commands::cluster_admin::member_table::{self, MemberList};
-use crate::cli::commands::cluster_admin::status;
+use crate::cli::commands::cluster_admin::node_reports::{self, NodeReport, best_response};
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::output::time_format::span_ms;
 use crate::cli::{CliError, note};
@@ -124,12 +125,17 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
 
 /// Prints the members, with a note if the list may be stale.
 async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
-    let mut members = members_from_leader(globals, client).await?;
+    let (members, reports) = tokio::join!(
+        members_from_leader(globals, client),
+        node_reports::fetch(globals, NODE_DEADLINE)
+    );
+    let mut members = members?;
+    members.health = member_health::judge(&members.members, &reports, &members.silent);
 
     // A leader that has lost its quorum still reports itself as the leader. `None` means that the
     // quorum could not be checked.
     let has_quorum = match members.leader_id {
-        Some(_) => has_quorum(globals, client).await,
+        Some(_) => has_quorum(globals, &reports).await,
         None => Some(false),
     };
     if has_quorum == Some(false) {
@@ -181,7 +187,7 @@ async fn members_from_leader(
 
 async fn fetch_members(client: &Client) -> Result<MemberList, ClientError> {
     let (Members { leader_id, members }, silent) = client.members_and_silent().await?;
-    Ok(MemberList { leader_id, members, silent })
+    Ok(MemberList { leader_id, members, silent, health: Vec::new() })
 }
 
 /// Only the leader reports the replication lag.
@@ -190,16 +196,17 @@ fn is_from_leader(response: &MemberList) -> bool {
 }
 
 /// Returns whether there is a leader with a quorum, or `None` if no node could be checked. One
-/// ready node proves that; otherwise all endpoints are queried.
-async fn has_quorum(globals: &GlobalArgs, client: &Client) -> Option<bool> {
-    match client.cluster().await {
-        Ok(cluster) if cluster.ready => Some(true),
-        // The `admin` permission lists the members, but does not include the cluster status.
-        Err(ClientError::Refused(problem)) if problem.status == 403 => {
-            is_any_node_ready(globals).await
-        }
-        Ok(_) | Err(_) => status::has_leader(globals).await,
+/// ready node proves that.
+async fn has_quorum(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<bool> {
+    if let Some((_, view)) = best_response(reports) {
+        return Some(view.ready);
     }
+
+    // The `admin` permission lists the members, but does not include the cluster status.
+    let is_denied = reports.iter().any(|report| {
+        matches!(&report.cluster, Err(ProbeError::Rejected(problem)) if problem.status == 403)
+    });
+    if is_denied { is_any_node_ready(globals).await } else { None }
 }
 
 /// Probes `/readyz`, which needs no permission. Returns `None` if no node responds.
@@ -329,14 +336,14 @@ fn describe_change(change: &MembersChanged) -> String {
 
 fn pipe_table(list: &MemberList) -> String {
     let mut text = format!("{:>6}  {:<8} {:<24} {:<24} BEHIND\n", "ID", "ROLE", "API", "PEERS");
-    for member in &list.members {
+    for (member, health) in list.members.iter().zip(&list.health) {
         let (_, role) = member_table::role(member, list.leader_id);
         let lag = match member.lag_entries {
             Some(entries) => entries.to_string(),
             None => "-".to_owned(),
         };
         // The mark comes last, so that scripts find the other columns in their places.
-        let mark = if list.silent.contains(&member.id) { "  unreachable" } else { "" };
+        let mark = health.detail.as_ref().map(|mark| format!("  {mark}")).unwrap_or_default();
         let _ = writeln!(
             text,
             "{:>6}  {role:<8} {:<24} {:<24} {lag}{mark}",

@@ -3,7 +3,9 @@
 
 mod cluster_survey;
 pub(crate) mod doctor;
+mod member_health;
 mod member_table;
 pub(crate) mod members;
+mod node_reports;
 pub(crate) mod status;
 pub(crate) mod transfer_leadership;

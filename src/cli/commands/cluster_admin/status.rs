@@ -1,5 +1,5 @@
-//! `oarlock status`: shows the cluster ID, the leader, the members, unresponsive nodes, and alarms
-//! that block grants.
+//! `oarlock status`: shows the cluster ID, the leader, the members with their health, and alarms that
+//! block grants.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -10,12 +10,16 @@ use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 
 use crate::cli::cluster::diagnosis::{
-    DNS_ADVICE, NODE_DEADLINE, ProbeError, is_leader, query_all, stoppages,
+    DNS_ADVICE, NODE_DEADLINE, ProbeError, describe_starting_nodes, stoppages,
 };
-use crate::cli::cluster::feature_level::{held, level_of};
+use crate::cli::cluster::feature_level::{held, level_at};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::cluster_admin::cluster_survey::{ClusterSurvey, Mixup};
+use crate::cli::commands::cluster_admin::member_health::{self, MemberHealth, MemberState};
 use crate::cli::commands::cluster_admin::member_table;
+use crate::cli::commands::cluster_admin::node_reports::{
+    self, NodeReport, best_response, rank, responses,
+};
 use crate::cli::output::error::{PEER_PORT_ADVICE, is_peer_port};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
@@ -36,19 +40,22 @@ pub(crate) struct StatusArgs {
     pub(crate) config: Option<PathBuf>,
 }
 
-/// The cluster status according to one node, and the endpoints that returned none.
+/// The cluster status according to one endpoint, and the nodes that have a fault.
 #[derive(Debug, Serialize)]
 struct Status {
     #[serde(flatten)]
     cluster: Cluster,
     unreachable: Vec<Unreachable>,
+    /// The judgement of each member, in the order of `members`.
+    health: Vec<MemberHealth>,
     #[serde(skip_serializing_if = "Option::is_none")]
     behaviour: Option<Level>,
     /// The alarms that block grants. `None` if unknown, as with a node of an earlier release.
     stoppages: Option<Vec<Stoppage>>,
 }
 
-/// A node from which `oarlock status` could not get a status, with the error to show in the report.
+/// An endpoint that returned no status, or a member that another node cannot reach, with the error
+/// to show in the report.
 #[derive(Debug, Serialize)]
 struct Unreachable {
     address: String,
@@ -56,52 +63,32 @@ struct Unreachable {
     /// The node's state for text output: either that it does not respond, or the specific error.
     #[serde(skip)]
     state: String,
-    /// The member that this entry is about, or `None` if it is about every member at `address`. A
-    /// lost node and its replacement can have the same address.
-    #[serde(skip)]
-    member_id: Option<u64>,
 }
 
 impl Unreachable {
     fn new(address: String, error: &ProbeError) -> Self {
         let may_be_down = error.is_unresponsive() && !error.is_unresolved();
         let state = if may_be_down { "unreachable".to_owned() } else { error.to_string() };
-        Self { address, why: error.to_string(), state, member_id: None }
-    }
-
-    /// Creates the entry of a member that the node `reporter_id` cannot reach.
-    fn silent_member(member: &Member, reporter_id: u64) -> Self {
-        let error = ProbeError::Unresponsive(format!("node {reporter_id} cannot reach it"));
-        Self { member_id: Some(member.id), ..Self::new(member.api_address.clone(), &error) }
+        Self { address, why: error.to_string(), state }
     }
 }
 
-impl Status {
-    /// Returns the entry of a member that did not return its status.
-    fn unreachable_entry(&self, member: &Member) -> Option<&Unreachable> {
-        self.unreachable.iter().find(|node| match node.member_id {
-            Some(id) => id == member.id,
-            None => node.address == member.api_address,
-        })
-    }
-}
+type ByAddress<T> = Vec<(String, T)>;
 
-/// Queries all endpoints. Fails unless there is a leader that has a quorum and grants locks.
+/// Queries all nodes. Fails unless there is a leader that has a quorum and grants locks.
 pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
-    // A view is the cluster's status according to one node. Silent members are those that are no
-    // endpoints, and that a responding node cannot reach.
-    let ((views, failures), survey) =
-        tokio::join!(query_endpoints(globals), ClusterSurvey::take(globals));
+    let (reports, survey) =
+        tokio::join!(node_reports::fetch(globals, NODE_DEADLINE), ClusterSurvey::take(globals));
+    // A view is the cluster's status according to one node. The headline and the exit code are
+    // those of the endpoints, because a client with these endpoints uses no other node.
+    let (views, failures) = endpoint_results(&reports);
     check_one_cluster(survey, &views)?;
-    let silent = silent_members(globals, &views, &failures).await;
 
     let clusters = views.iter().map(|(_, view)| view.clone()).collect();
     let Some(cluster) = best_view(clusters, &failures) else {
         return Err(no_response_error(&failures));
     };
     let has_leader = cluster.leader_id.is_some();
-    // If a majority could not be checked, it may have a leader, and the error has to say so.
-    let unchecked_voters = unchecked_majority(&cluster, &views, &failures);
 
     // Stoppages are alarms that block all grants. `None` means that they are unknown.
     let responding_nodes = views.iter().map(|(address, view)| (address.as_str(), view));
@@ -119,12 +106,15 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
         }
     };
 
-    let mut unreachable: Vec<Unreachable> =
-        failures.into_iter().map(|(address, error)| Unreachable::new(address, &error)).collect();
-    unreachable.extend(silent);
-    let feature_level = level_of(globals, &cluster).await;
+    let feature_level = match best_response(&reports) {
+        Some((report, _)) => level_at(globals, &report.address).await,
+        None => None,
+    };
+    let health = member_health::judge(&cluster.members, &reports, &[]);
+    let unreachable = unreachable_nodes(&cluster.members, &health, &reports);
     // `behaviour` and `stoppages` are the released names in the JSON output.
-    let status = Status { cluster, unreachable, behaviour: feature_level, stoppages: alarms };
+    let status =
+        Status { cluster, unreachable, health, behaviour: feature_level, stoppages: alarms };
     globals.draw(&status, terminal_text, text);
 
     // An alarm goes first, because it can be the reason why there is no leader. `with_result` keeps
@@ -134,7 +124,8 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
         return Err(CliError::rejected(message).with_result());
     }
     if !has_leader {
-        return Err(CliError::unreachable(describe_no_leader(&unchecked_voters)).with_result());
+        let message = describe_no_leader(&status.cluster, &reports, &failures);
+        return Err(CliError::unreachable(message).with_result());
     }
     Ok(())
 }
@@ -160,23 +151,20 @@ fn check_one_cluster(
 /// enough to form a quorum. The responding nodes may then merely be cut off from a healthy cluster.
 fn unchecked_majority(
     cluster: &Cluster,
-    views: &[(String, Cluster)],
+    reports: &[NodeReport],
     failures: &[(String, ProbeError)],
 ) -> Vec<u64> {
     let voters: Vec<&Member> = cluster.members.iter().filter(|member| member.voter).collect();
 
     let mut unchecked = Vec::new();
     for voter in &voters {
-        if !has_responded(voter, views) && !is_down(voter, failures) {
+        let has_responded = responses(reports).any(|(_, view)| view.node_id == voter.id);
+        if !has_responded && !is_down(voter, failures) {
             unchecked.push(voter.id);
         }
     }
 
     if unchecked.len() > voters.len() / 2 { unchecked } else { Vec::new() }
-}
-
-fn has_responded(member: &Member, views: &[(String, Cluster)]) -> bool {
-    views.iter().any(|(_, view)| view.node_id == member.id)
 }
 
 /// Only a refused connection proves that a node is down. After any other error, it may be running,
@@ -187,8 +175,23 @@ fn is_down(member: &Member, failures: &[(String, ProbeError)]) -> bool {
         .any(|(address, error)| *address == member.api_address && error.is_connection_refused())
 }
 
-/// Describes a status without a leader. `unchecked_voters` may have a quorum.
-fn describe_no_leader(unchecked_voters: &[u64]) -> String {
+/// Describes a status without a leader. Nodes that are not among the endpoints may still have one.
+fn describe_no_leader(
+    cluster: &Cluster,
+    reports: &[NodeReport],
+    failures: &[(String, ProbeError)],
+) -> String {
+    if !cluster.ready
+        && let Some((_, view)) = best_response(reports).filter(|(_, view)| view.ready)
+    {
+        return format!(
+            "no node at the endpoints is in contact with a leader, but node {} is. Pass the \
+             addresses of all nodes with --endpoint, and run `oarlock doctor`",
+            view.node_id
+        );
+    }
+
+    let unchecked_voters = unchecked_majority(cluster, reports, failures);
     if unchecked_voters.is_empty() {
         return "the cluster has no leader with a quorum. An election takes a few seconds; if this \
                 persists, start the nodes that are down. If they are lost permanently, see \
@@ -205,56 +208,36 @@ fn describe_no_leader(unchecked_voters: &[u64]) -> String {
     )
 }
 
-/// Returns the members that are not among the endpoints, and that a responding node cannot reach.
-async fn silent_members(
-    globals: &GlobalArgs,
-    views: &[(String, Cluster)],
-    failures: &[(String, ProbeError)],
+/// Lists the endpoints that returned no status, and then the other members that have a fault and
+/// that the best-informed node cannot reach. `health` is in the order of `members`.
+fn unreachable_nodes(
+    members: &[Member],
+    health: &[MemberHealth],
+    reports: &[NodeReport],
 ) -> Vec<Unreachable> {
-    // Ask the leader, or else a node in contact with it. Without a view, there is no node to ask.
-    let Some((address, view)) = views.iter().max_by_key(|(_, view)| rank(view)) else {
-        return Vec::new();
-    };
-
-    // This only adds detail to the status, so an error is ignored.
-    let silent_ids =
-        globals.client_at(address, NODE_DEADLINE).silent_members().await.unwrap_or_default();
-
-    let mut silent = Vec::new();
-    for member in &view.members {
-        // For an endpoint, the result of this host's own request takes precedence.
-        let has_failed = failures.iter().any(|(address, _)| *address == member.api_address);
-        let is_endpoint = has_failed || has_responded(member, views);
-        if silent_ids.contains(&member.id) && !is_endpoint {
-            silent.push(Unreachable::silent_member(member, view.node_id));
+    let (_, mut failures) = endpoint_results(reports);
+    if let Some((witness, view)) = best_response(reports) {
+        for (member, health) in members.iter().zip(health) {
+            let is_listed = failures.iter().any(|(address, _)| *address == member.api_address);
+            if witness.silent.contains(&member.id) && health.state != MemberState::Ok && !is_listed
+            {
+                let reason = format!("node {} cannot reach it", view.node_id);
+                failures.push((member.api_address.clone(), ProbeError::Unresponsive(reason)));
+            }
         }
     }
-    silent
+    failures.into_iter().map(|(address, error)| Unreachable::new(address, &error)).collect()
 }
 
-/// Orders views by how current they are: the leader's, then those of other ready nodes.
-fn rank(view: &Cluster) -> (bool, bool) {
-    (view.ready, view.ready && is_leader(view))
-}
-
-/// Returns whether any responding node is in contact with a leader that has a quorum, or `None` if
-/// no node returned its status.
-pub(crate) async fn has_leader(globals: &GlobalArgs) -> Option<bool> {
-    let (views, failures) = query_endpoints(globals).await;
-    let clusters = views.into_iter().map(|(_, view)| view).collect();
-    best_view(clusters, &failures).map(|cluster| cluster.leader_id.is_some())
-}
-
-/// Returns the status of each responding node, and the errors of the others, each with its address.
-async fn query_endpoints(
-    globals: &GlobalArgs,
-) -> (Vec<(String, Cluster)>, Vec<(String, ProbeError)>) {
+/// Returns the status of each responding endpoint, and the errors of the others, each with its
+/// address.
+fn endpoint_results(reports: &[NodeReport]) -> (ByAddress<Cluster>, ByAddress<ProbeError>) {
     let mut views = Vec::new();
     let mut failures = Vec::new();
-    for (address, response) in query_all(globals, globals.addresses()).await {
-        match response {
-            Ok(view) => views.push((address, view)),
-            Err(error) => failures.push((address, error)),
+    for report in reports.iter().filter(|report| report.is_endpoint) {
+        match report.cluster.clone() {
+            Ok(view) => views.push((report.address.clone(), view)),
+            Err(error) => failures.push((report.address.clone(), error)),
         }
     }
     (views, failures)
@@ -284,12 +267,12 @@ fn terminal_text(status: &Status, screen: &Screen) -> String {
     // `usize::MAX` is the limit of lines: the text is wrapped, but never truncated.
     let mut output = screen.paragraph(style, &headline(cluster), usize::MAX);
 
-    let rows = cluster.members.iter().map(|member| {
+    let rows = cluster.members.iter().zip(&status.health).map(|(member, health)| {
         [
             (Style::Plain, member.id.to_string()),
             member_table::role(member, cluster.leader_id),
             (Style::Plain, member.api_address.clone()),
-            state_cell(status, member),
+            state_cell(member, health),
         ]
     });
     let columns = [
@@ -307,9 +290,9 @@ fn terminal_text(status: &Status, screen: &Screen) -> String {
     output
 }
 
-fn state_cell(status: &Status, member: &Member) -> Cell {
-    if let Some(node) = status.unreachable_entry(member) {
-        return (Style::Alarm, node.state.clone());
+fn state_cell(member: &Member, health: &MemberHealth) -> Cell {
+    if let Some(mark) = &health.detail {
+        return (Style::Alarm, mark.clone());
     }
     match member.lag_entries {
         // Only the leader knows the lag.
@@ -326,7 +309,10 @@ fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
     // are down, so it counts as a configuration error only if all responses are foreign.
     let are_all_foreign = failures.iter().all(|(_, error)| error.is_foreign_response());
     let configuration_error = failures.iter().find(|(_, error)| {
-        if error.is_foreign_response() { are_all_foreign } else { !error.is_unresponsive() }
+        if error.is_foreign_response() {
+            return are_all_foreign;
+        }
+        !error.is_unresponsive() && !error.is_starting()
     });
 
     // A configuration error takes precedence, because the caller has to fix it. An error about the
@@ -346,6 +332,12 @@ fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
         if error.to_string().contains(&unverified) {
             return CliError::unreachable(format!("{address}: {unverified}"));
         }
+    }
+
+    let errors: Vec<_> =
+        failures.iter().map(|(address, error)| (address.as_str(), error)).collect();
+    if let Some(description) = describe_starting_nodes(&errors) {
+        return CliError::unreachable(format!("no node serves requests yet: {description}"));
     }
 
     let addresses: Vec<String> =
@@ -379,9 +371,9 @@ fn text(status: &Status) -> String {
     let members = &status.cluster.members;
     let mut text = headline(&status.cluster) + "\n";
 
-    for member in members {
-        let state = if let Some(node) = status.unreachable_entry(member) {
-            format!("  {}", node.state)
+    for (member, health) in members.iter().zip(&status.health) {
+        let state = if let Some(mark) = &health.detail {
+            format!("  {mark}")
         } else if let Some(lag @ 1..) = member.lag_entries {
             format!("  {lag} entries behind")
         } else {
@@ -414,6 +406,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::cluster::diagnosis::NodeStatus;
 
     fn view(node_id: u64, ready: bool) -> Cluster {
         let member = |id: u64| {
@@ -430,20 +423,33 @@ mod tests {
         serde_json::from_value(cluster).expect("the JSON fits the type")
     }
 
+    fn responding(cluster: Cluster, silent: &[u64]) -> NodeReport {
+        let address = format!("n{}:1", cluster.node_id);
+        let status = NodeStatus { cluster, silent: silent.to_vec(), diagnostics: None };
+        NodeReport::new(address, Ok(status))
+    }
+
+    fn status_of(reports: &[NodeReport]) -> Status {
+        let (views, failures) = endpoint_results(reports);
+        let clusters = views.into_iter().map(|(_, view)| view).collect();
+        let cluster = best_view(clusters, &failures).expect("a view is chosen");
+        let health = member_health::judge(&cluster.members, reports, &[]);
+        let unreachable = unreachable_nodes(&cluster.members, &health, reports);
+        Status { cluster, unreachable, health, behaviour: None, stoppages: None }
+    }
+
     #[test]
     fn status_prefers_leader_and_marks_unreachable_nodes() {
         let cluster = best_view(vec![view(2, true), view(1, true)], &[]).expect("a view is chosen");
         assert_eq!(cluster.node_id, 1);
-        let bad = ProbeError::BadCertificate("its certificate has expired".to_owned());
-        let unreachable = vec![
-            Unreachable::new("n3:1".to_owned(), &ProbeError::Unresponsive("no answer".to_owned())),
-            Unreachable::new("n2:1".to_owned(), &bad),
-            Unreachable::new(
-                "elsewhere:1".to_owned(),
-                &ProbeError::NotListening("refused".to_owned()),
-            ),
-        ];
-        let shown = text(&Status { cluster, unreachable, behaviour: None, stoppages: None });
+
+        let failed = |address: &str, error| NodeReport::new(address.to_owned(), Err(error));
+        let shown = text(&status_of(&[
+            responding(cluster, &[3]),
+            failed("n3:1", ProbeError::Unresponsive("no answer".to_owned())),
+            failed("n2:1", ProbeError::BadCertificate("its certificate has expired".to_owned())),
+            failed("elsewhere:1", ProbeError::NotListening("refused".to_owned())),
+        ]));
         let expected = "leader node 1, term 4, applied 9, cluster c\n  node 1  n1:1\n  node 2  n2:1  \
                         its certificate has expired\n  node 3  n3:1  unreachable\n  \
                         elsewhere:1  unreachable\n";
@@ -454,8 +460,7 @@ mod tests {
     fn replacement_at_address_of_lost_member_is_not_marked_unreachable() {
         let mut cluster = view(1, true);
         cluster.members[2].api_address = "n2:1".to_owned();
-        let unreachable = vec![Unreachable::silent_member(&cluster.members[1], 1)];
-        let shown = text(&Status { cluster, unreachable, behaviour: None, stoppages: None });
+        let shown = text(&status_of(&[responding(cluster, &[2])]));
         assert!(shown.ends_with("  node 2  n2:1  unreachable\n  node 3  n2:1\n"), "{shown}");
     }
 
@@ -474,9 +479,7 @@ mod tests {
         assert_eq!(leader(vec![view(1, true)], &[gone(2), gone(3)]), None, "the others just died");
         assert_eq!(leader(vec![view(1, true), view(2, true)], &[gone(3)]), Some(1));
         assert_eq!(leader(vec![view(2, true), view(3, true)], &[unresponsive]), Some(1));
-        let cluster = best_view(vec![view(2, false)], &[]).expect("a view is chosen");
-        let shown =
-            text(&Status { cluster, unreachable: Vec::new(), behaviour: None, stoppages: None });
+        let shown = text(&status_of(&[responding(view(2, false), &[])]));
         assert!(shown.starts_with("no leader with a quorum, term 4"), "{shown}");
     }
 
@@ -490,10 +493,10 @@ mod tests {
     #[test]
     fn voters_that_could_not_be_checked_are_not_reported_as_lost() {
         let isolated = view(1, false);
-        let views = [("n1:1".to_owned(), isolated.clone())];
+        let reports = [responding(isolated.clone(), &[2, 3])];
         let message = |reason: ProbeError| {
             let missed = [("n2:1".to_owned(), reason.clone()), ("n3:1".to_owned(), reason)];
-            describe_no_leader(&unchecked_majority(&isolated, &views, &missed))
+            describe_no_leader(&isolated, &reports, &missed)
         };
         let expired = message(ProbeError::BadCertificate("its certificate has expired".to_owned()));
         assert!(expired.contains("nodes 2, 3 could not be checked"), "{expired}");

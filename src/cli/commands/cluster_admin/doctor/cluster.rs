@@ -9,15 +9,20 @@ use super::reachability::{START_VOTERS_ADVICE, reachable};
 use super::reports::{
     self, DETAILS_DEADLINE, NodeReport, best_view, cluster_views, comma_separated, member_ids,
 };
-use super::{Check, Finding, clock_skew, fail, metric_alerts, network, nodes, pass, warn};
+use super::{Check, Finding, Verdict, clock_skew, fail, metric_alerts, network, nodes, pass, warn};
 use crate::cli::cluster::diagnosis;
-use crate::cli::cluster::diagnosis::is_leader;
-use crate::cli::cluster::feature_level::{held, level_of};
+use crate::cli::cluster::diagnosis::{NO_LEADER, is_leader};
+use crate::cli::cluster::feature_level::{held, level_at};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::cluster_admin::cluster_survey::{ClusterSurvey, Mixup};
+use crate::cli::commands::cluster_admin::member_health::{self, MemberHealth};
+use crate::cli::commands::cluster_admin::node_reports::best_response;
 
 const ASK_LEADER_ADVICE: &str =
     "only the leader knows this; see the checks `reachable` and `leader`";
+
+/// The checks whose data comes from the leader.
+const LEADER_CHECKS: [&str; 3] = ["grants", "states", "quotas"];
 
 /// Age of the last quorum contact that causes a warning. A healthy leader has several per second.
 const QUORUM_WARN_MS: u64 = 2_000;
@@ -78,6 +83,15 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
     checks.extend(level.map(|finding| finding.named("level")));
     checks.push(clocks.named("date"));
     checks.extend(metric_alerts::examine(&reports, usage.as_ref()));
+
+    // Without a leader, the warnings of these checks have one cause, and so share a line.
+    if !cluster_views(&reports).any(|view| view.ready) {
+        for Check { check, finding } in &mut checks {
+            if LEADER_CHECKS.contains(check) && finding.verdict == Verdict::Warn {
+                *finding = warn(format!("not checked: {NO_LEADER}"), "see the check `leader`");
+            }
+        }
+    }
     checks
 }
 
@@ -99,7 +113,7 @@ async fn clocks(globals: &GlobalArgs, reports: &[NodeReport]) -> Finding {
     let responding = reports.iter().filter(|report| report.cluster.is_ok());
     let addresses = responding.map(|report| report.address.as_str()).collect();
     let finding = clock_skew::examine(addresses, globals.uses_tls()).await;
-    reports::unless_incomplete(finding, reports, |_| true)
+    reports::unless_incomplete(finding, reports, |report| report.leads_to_one_node)
 }
 
 /// Checks that all nodes belong to one bootstrapped cluster.
@@ -212,13 +226,26 @@ fn grants(alarms: &Result<Vec<Stoppage>, String>) -> Finding {
     }
 }
 
-/// Checks the number of voters, and the replication lag of all members.
+/// Checks the health and the replication lag of all members, and the number of voters.
 fn members(reports: &[NodeReport]) -> Finding {
     let Some(view) = best_view(reports) else { return fail("unknown", "no node responds") };
 
     let voters = view.members.iter().filter(|member| member.voter).count();
     let learners = view.members.len() - voters;
     let summary = format!("{voters} voters, {learners} learners");
+
+    let mut faults = Vec::new();
+    for MemberHealth { node_id, detail, .. } in member_health::judge(&view.members, reports, &[]) {
+        faults.extend(detail.map(|mark| format!("node {node_id}: {mark}")));
+    }
+    if !faults.is_empty() {
+        return warn(
+            format!("{summary}; {}", faults.join("; ")),
+            "stop no other voter until those nodes have recovered; see the checks `reachable`, \
+             `links` and `disks`, and their logs",
+        );
+    }
+
     if voters < 3 {
         return warn(
             summary,
@@ -311,7 +338,8 @@ fn comparisons_of_leader(reports: &[NodeReport]) -> Option<&Vec<Comparison>> {
 /// Warns if the feature level is pinned. All nodes then run the same release, but the upgrade is
 /// incomplete. Otherwise, there is no finding.
 async fn level(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<Finding> {
-    let Some(level) = level_of(globals, best_view(reports)?).await else {
+    let (report, _) = best_response(reports)?;
+    let Some(level) = level_at(globals, &report.address).await else {
         return Some(warn(
             "not checked: cannot read the feature level",
             "fix the other findings or finish the upgrade, then run the doctor again",
@@ -329,7 +357,6 @@ async fn level(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<Finding> 
 mod tests {
     use oarlock_client::wire::Diagnostics;
 
-    use super::super::Verdict;
     use super::super::reports::tests::node;
     use super::*;
 

@@ -46,17 +46,12 @@ pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Chec
 /// Checks the limits, quotas, credentials and certificates. `nodes` has only the nodes that report
 /// these metrics. `usage` is the usage by identity, if any node reports it.
 fn examine_metrics(nodes: &[NodeMetrics<'_>], usage: Option<&Usage>) -> Vec<Check> {
+    let mut checks = vec![utilization(nodes, usage.unwrap_or(&Usage::default())).named("limits")];
+    // `examine` reports the limits as not checked, which then stands for all these checks.
     if nodes.is_empty() {
-        let finding = warn(
-            "not checked: no node reports its limits, or the expiry of access tokens and \
-             certificates",
-            "use admin_address as the endpoint and an access token with the `inspect` permission, \
-             or upgrade the nodes",
-        );
-        return vec![finding.named("limits")];
+        return checks;
     }
 
-    let mut checks = vec![utilization(nodes, usage.unwrap_or(&Usage::default())).named("limits")];
     // A check that returns `None` has nothing to report, as in a cluster without JWT issuers.
     checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
     checks.push(tokens(nodes).named("tokens"));

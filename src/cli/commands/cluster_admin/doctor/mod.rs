@@ -140,15 +140,30 @@ fn count_verdicts(checks: &[Check], verdict: Verdict) -> usize {
     checks.iter().filter(|check| check.finding.verdict == verdict).count()
 }
 
+/// Formats one line for each finding. Checks that have the same warning, because they could not run
+/// for the same reason, share a line. The JSON output lists each check.
 fn describe_report(report: &DoctorReport) -> String {
-    let mut text = String::new();
+    let mut lines: Vec<(&Finding, Vec<&str>)> = Vec::new();
     for Check { check, finding } in &report.findings {
+        let is_shared = |other: &Finding| other == finding && finding.verdict == Verdict::Warn;
+        match lines.iter_mut().find(|(other, _)| is_shared(other)) {
+            Some((_, checks)) => checks.push(check),
+            None => lines.push((finding, vec![check])),
+        }
+    }
+
+    let mut text = String::new();
+    for (finding, checks) in lines {
         let verdict = match finding.verdict {
             Verdict::Pass => "pass",
             Verdict::Warn => "warn",
             Verdict::Fail => "FAIL",
         };
-        let _ = writeln!(text, "{verdict}  {check:<14} {}", finding.found);
+        let (name, names) = match checks[..] {
+            [check] => (check.to_owned(), String::new()),
+            _ => (format!("{} checks", checks.len()), format!(" ({})", checks.join(", "))),
+        };
+        let _ = writeln!(text, "{verdict}  {name:<14} {}{names}", finding.found);
         if let Some(advice) = &finding.advice {
             let _ = writeln!(text, "      {:<14} -> {advice}", "");
         }

@@ -20,6 +20,8 @@ const STALLED_METRIC: &str = "oarlock_commit_stalled";
 const STORE_HANGS_METRIC: &str = "oarlock_view_hangs";
 /// The metric that is 1 if the disk is nearly full.
 const DISK_METRIC: &str = "oarlock_disk_low";
+/// The metric that is 1 if entries have waited 10 s for a sync. Releases up to 0.5.0 lack it.
+const DISK_HUNG_METRIC: &str = "oarlock_disk_hung";
 
 pub(super) fn examine(reports: &[NodeReport]) -> Vec<Check> {
     // An older release may lack a metric.
@@ -41,10 +43,17 @@ pub(super) fn has_stalled_leader(reports: &[NodeReport]) -> bool {
     !nodes_reporting(reports, STALLED_METRIC).is_empty()
 }
 
-/// Returns the addresses of the nodes at which a metric is above zero.
-fn nodes_reporting<'a>(reports: &'a [NodeReport], metric: &str) -> Vec<&'a str> {
-    let is_set = |report: &&NodeReport| number(&report.metrics, metric).is_some_and(|it| it > 0);
-    reports.iter().filter(is_set).map(|report| &*report.address).collect()
+/// Names the nodes at which a metric is above zero, each with its ID and address.
+fn nodes_reporting(reports: &[NodeReport], metric: &str) -> Vec<String> {
+    let mut nodes = Vec::new();
+    for NodeReport { address, cluster, metrics, .. } in reports {
+        if let Ok(view) = cluster
+            && number(metrics, metric).is_some_and(|sample| sample > 0)
+        {
+            nodes.push(format!("node {} ({address})", view.node_id));
+        }
+    }
+    nodes
 }
 
 /// A stalled leader steps down within seconds, but its machine still has the fault.
@@ -76,15 +85,39 @@ fn copies(reports: &[NodeReport]) -> Finding {
 }
 
 fn disks(reports: &[NodeReport]) -> Finding {
-    let nearly_full = nodes_reporting(reports, DISK_METRIC);
-    if nearly_full.is_empty() {
-        return pass("no node reports a full disk");
+    let mut problems = Vec::new();
+    let mut remedies = Vec::new();
+    for (metric, problem, remedy) in [
+        (
+            DISK_HUNG_METRIC,
+            "hung, without a sync for 10 s",
+            "a node with a hung disk does not count towards the quorum, so stop no other voter; \
+             check that disk and the kernel log",
+        ),
+        (
+            DISK_METRIC,
+            "nearly full",
+            "a node with a nearly full disk grants no locks as leader; free twice reserve_bytes on \
+             that disk",
+        ),
+    ] {
+        let nodes = nodes_reporting(reports, metric);
+        if !nodes.is_empty() {
+            problems.push(format!("{problem}: {}", nodes.join(", ")));
+            remedies.push(remedy);
+        }
     }
-    warn(
-        format!("nearly full: {}", nearly_full.join(", ")),
-        "a node with a nearly full disk grants no locks as leader; free twice reserve_bytes on \
-         that disk",
-    )
+    if !problems.is_empty() {
+        return warn(problems.join("; "), remedies.join("; "));
+    }
+
+    if reports.iter().any(|report| {
+        number(&report.metrics, DISK_METRIC).is_some()
+            && number(&report.metrics, DISK_HUNG_METRIC).is_none()
+    }) {
+        return pass("no node reports a full disk; nodes up to 0.5.0 cannot report a hung one");
+    }
+    pass("no node reports a full or hung disk")
 }
 
 /// Checks that snapshots are being taken. Without them, the log grows until the disk is full.
@@ -165,6 +198,15 @@ mod tests {
             let is_checked = matches!(check, "disks" | "builds");
             assert_eq!(finding.verdict == Verdict::Pass, is_checked, "{check}: {finding:?}");
         }
+    }
+
+    #[test]
+    fn hung_disk_is_named_beside_a_full_one() {
+        let hung = reporting(1, &format!("{DISK_METRIC} 0\n{DISK_HUNG_METRIC} 1\n"));
+        let finding = disks(&[hung, reporting(2, &format!("{DISK_METRIC} 1\n"))]);
+        let found =
+            "hung, without a sync for 10 s: node 1 (n1:7400); nearly full: node 2 (n2:7400)";
+        assert_eq!((finding.verdict, finding.found.as_str()), (Verdict::Warn, found));
     }
 
     #[test]

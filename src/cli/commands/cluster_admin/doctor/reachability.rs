@@ -12,6 +12,9 @@ use crate::cli::output::rejection::TLS_ADVICE;
 pub(super) const START_VOTERS_ADVICE: &str = "a majority of the voters is down or unreachable; \
      start them. If they are lost permanently, see `oarlock restore --help`";
 
+const STARTING_ADVICE: &str = "the log of a starting node shows what it waits for; see \"A node does \
+     not start\" in docs/operations/troubleshooting.md";
+
 /// Warns if a node did not return its status, and fails if none did.
 pub(super) fn reachable(reports: &[NodeReport]) -> Finding {
     let mut failures = Vec::new();
@@ -42,7 +45,8 @@ pub(super) fn reachable(reports: &[NodeReport]) -> Finding {
         .rev()
         .filter(|(_, error)| are_all_foreign || !error.is_foreign_response())
         .find_map(|(address, error)| explain_failure(address, error));
-    let (problem, advice) = specific_problem.unwrap_or_else(|| {
+    let starting = || Some((diagnosis::describe_starting_nodes(&failures)?, STARTING_ADVICE));
+    let (problem, advice) = specific_problem.or_else(starting).unwrap_or_else(|| {
         let addresses: Vec<String> =
             failures.iter().map(|(address, error)| error.label(address)).collect();
         (format!("unreachable: {}", addresses.join(", ")), advice_for_down_nodes(reports))
@@ -83,7 +87,7 @@ fn describe_response_count(reports: &[NodeReport]) -> String {
 }
 
 /// Returns the problem and the advice for a node that did not return its status, or `None` if the
-/// error shows only that the node may be down.
+/// error shows only that the node is starting, or may be down.
 fn explain_failure(address: &str, error: &ProbeError) -> Option<(String, &'static str)> {
     // A node at its connection limit is classified as `Unresponsive`, so that case goes first.
     let explanation = match error {
@@ -108,9 +112,10 @@ fn explain_failure(address: &str, error: &ProbeError) -> Option<(String, &'stati
         ProbeError::UnexpectedResponse(reason) => {
             (format!("{address}: unexpected response ({reason})"), NOT_A_NODE_ADVICE)
         }
-        ProbeError::Unresolved(_) | ProbeError::NotListening(_) | ProbeError::Unresponsive(_) => {
-            return None;
-        }
+        ProbeError::Starting(_)
+        | ProbeError::Unresolved(_)
+        | ProbeError::NotListening(_)
+        | ProbeError::Unresponsive(_) => return None,
     };
     Some(explanation)
 }

@@ -1,80 +1,80 @@
-//! Fetches the reports of all members, on which the checks of a cluster are based.
+//! Adds the metrics to the reports of all members, on which the checks of a cluster are based.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::mem;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oarlock_client::wire::{Cluster, Diagnostics};
+use oarlock_client::wire::Cluster;
 
 use super::{Finding, Verdict, warn};
-use crate::cli::cluster::diagnosis::{self, ProbeError, is_leader};
+use crate::cli::cluster::diagnosis::ProbeError;
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::cluster_admin::node_reports::{self, best_response, is_same_node};
+pub(super) use crate::cli::commands::cluster_admin::node_reports::{NodeReport, cluster_views};
 
-/// Timeout for fetching a node's metrics and diagnostics. All nodes are queried concurrently.
+/// Timeout for fetching a node's metrics and other details. All nodes are queried concurrently.
 pub(super) const DETAILS_DEADLINE: Duration = Duration::from_secs(3);
 
-/// What was fetched from one address.
-pub(super) struct NodeReport {
-    /// The queried address, or a description of a member whose address another node has taken.
-    pub(super) address: String,
-    pub(super) cluster: Result<Cluster, ProbeError>,
-    /// The metrics text. Empty if the node does not serve metrics at this address.
-    pub(super) metrics: String,
-    /// `None` if the node runs a release before 0.5.0.
-    pub(super) diagnostics: Option<Diagnostics>,
-}
-
-/// Queries the endpoints, and the other members that they name.
+/// Returns one report for each node that has responded, and one for each failure.
 pub(super) async fn fetch(globals: &GlobalArgs) -> Vec<NodeReport> {
-    let mut reports = query(globals, globals.addresses()).await;
+    let mut reports = node_reports::fetch(globals, globals.timeout()).await;
+    join_all(reports.iter_mut().map(|report| read_metrics(globals, report))).await;
 
-    // The other members are queried at their advertised address, unless the endpoints lead through
-    // a gateway (a reverse proxy), which must not be bypassed.
-    if !globals.has_gateway() {
-        let addresses = unqueried_members(&reports);
-        reports.extend(query(globals, addresses).await);
-        let displaced = displaced_members(&reports);
-        reports.extend(displaced);
-    }
+    let displaced = displaced_members(&reports);
+    let mut reports = merge_by_node(reports);
+    reports.extend(displaced);
     reports
 }
 
-async fn query(globals: &GlobalArgs, addresses: Vec<String>) -> Vec<NodeReport> {
-    join_all(addresses.into_iter().map(|address| query_node(globals, address))).await
+/// Adds the metrics to a report, if its address leads to only one node.
+///
+/// The metrics do not name their node, and a load balancer may pick another node for each connection
+/// or request. They are therefore read between two more status requests on the same connection,
+/// which must both name the report's node.
+async fn read_metrics(globals: &GlobalArgs, report: &mut NodeReport) {
+    let Ok(view) = &report.cluster else { return };
+    let client = globals.client_at(&report.address, DETAILS_DEADLINE);
+    let reaches_node =
+        async || client.cluster().await.is_ok_and(|other| is_same_node(view, &other));
+
+    if !reaches_node().await {
+        return;
+    }
+    // A node with an `admin_address` serves its metrics only there.
+    let metrics = client.metrics().await.unwrap_or_default();
+    if reaches_node().await {
+        report.leads_to_one_node = true;
+        report.metrics = metrics;
+    }
 }
 
-async fn query_node(globals: &GlobalArgs, address: String) -> NodeReport {
-    let cluster = diagnosis::query(globals, &address).await;
-    let Ok(view) = &cluster else {
-        return NodeReport { address, cluster, metrics: String::new(), diagnostics: None };
-    };
+/// Merges the reports of each node that has responded at several addresses. The report of its
+/// advertised address takes precedence, because an endpoint may be a load balancer.
+fn merge_by_node(reports: Vec<NodeReport>) -> Vec<NodeReport> {
+    let mut merged: Vec<NodeReport> = Vec::new();
+    for mut report in reports {
+        let view = report.cluster.as_ref().ok();
+        let earlier = view.and_then(|view| merged.iter_mut().find(|other| other.is_from(view)));
+        let Some(kept) = earlier else {
+            merged.push(report);
+            continue;
+        };
 
-    let client = globals.client_at(&address, DETAILS_DEADLINE);
-    let (metrics, diagnostics) = tokio::join!(client.metrics(), client.diagnostics());
-    // Behind a load balancer, another node may have responded this time.
-    let diagnostics = diagnostics.ok().flatten().filter(|found| found.node_id == view.node_id);
-    NodeReport { address, cluster, metrics: metrics.unwrap_or_default(), diagnostics }
+        if is_at_advertised_address(&report) {
+            mem::swap(kept, &mut report);
+        }
+        if kept.metrics.is_empty() {
+            kept.metrics = report.metrics;
+        }
+    }
+    merged
 }
 
-/// Returns the advertised addresses of the members that have no report yet.
-fn unqueried_members(reports: &[NodeReport]) -> Vec<String> {
-    let mut addresses_by_id = BTreeMap::new();
-    for view in cluster_views(reports) {
-        for member in &view.members {
-            addresses_by_id.insert(member.id, &member.api_address);
-        }
-    }
-
-    let mut addresses = Vec::new();
-    for (id, address) in addresses_by_id {
-        // A node may have responded at another address. One that failed has not reported its id.
-        let has_responded = cluster_views(reports).any(|view| view.node_id == id);
-        let was_queried = reports.iter().any(|report| report.address == *address);
-        if !has_responded && !was_queried {
-            addresses.push(address.clone());
-        }
-    }
-    addresses
+fn is_at_advertised_address(report: &NodeReport) -> bool {
+    let Ok(view) = &report.cluster else { return false };
+    let mut members = view.members.iter();
+    members.any(|member| member.id == view.node_id && member.api_address == report.address)
 }
 
 /// Returns a failed report for each member at whose address another node responded, such as the
@@ -91,13 +91,9 @@ fn displaced_members(reports: &[NodeReport]) -> Vec<NodeReport> {
         let at_address = reports.iter().find(|report| report.address == member.api_address);
         if let Some(NodeReport { address, cluster: Ok(other), .. }) = at_address {
             let reason = format!("node {} responds at {address}", other.node_id);
-            displaced.push(NodeReport {
-                // The address alone would name the node that responded, and not this member.
-                address: format!("node {} ({reason})", member.id),
-                cluster: Err(ProbeError::Unresponsive(reason)),
-                metrics: String::new(),
-                diagnostics: None,
-            });
+            // The address alone would name the node that responded, and not this member.
+            let label = format!("node {} ({reason})", member.id);
+            displaced.push(NodeReport::new(label, Err(ProbeError::Unresponsive(reason))));
         }
     }
     displaced
@@ -124,10 +120,11 @@ pub(super) fn unless_incomplete(
         return finding;
     }
 
-    // A node that responded without the data either withholds it or is too old to report it.
+    // A node that responded without the data withholds it, is behind a load balancer, or is too old
+    // to report it.
     let advice = if cluster_views(reports).any(|view| unchecked.contains(&view.node_id)) {
-        "use the admin_address of each node as an endpoint and an access token with the `inspect` \
-         permission, or finish the upgrade"
+        "pass an endpoint for each node (its admin_address, if it has one) and an access token with \
+         the `inspect` permission, or finish the upgrade"
     } else {
         "see the check `reachable`"
     };
@@ -143,12 +140,7 @@ pub(super) fn member_ids(reports: &[NodeReport]) -> BTreeSet<u64> {
 /// Returns the most current status. It prefers the leader, because another node may still list a
 /// member that was removed.
 pub(super) fn best_view(reports: &[NodeReport]) -> Option<&Cluster> {
-    cluster_views(reports).max_by_key(|view| (view.ready, is_leader(view), view.term))
-}
-
-/// Returns the status of each node that has responded.
-pub(super) fn cluster_views(reports: &[NodeReport]) -> impl Iterator<Item = &Cluster> {
-    reports.iter().filter_map(|report| report.cluster.as_ref().ok())
+    best_response(reports).map(|(_, view)| view)
 }
 
 pub(super) fn comma_separated(items: &BTreeSet<impl ToString>) -> String {
@@ -160,44 +152,23 @@ pub(super) mod tests {
     use super::super::pass;
     use super::super::reachability::reachable;
     use super::*;
+    pub(crate) use crate::cli::commands::cluster_admin::node_reports::tests::{
+        failed_with, node, unresponsive,
+    };
 
-    pub(crate) fn node(node_id: u64, change: impl FnOnce(&mut Cluster)) -> NodeReport {
-        let member = |id: u64| oarlock_client::wire::Member {
-            id,
-            api_address: format!("n{id}:7400"),
-            peer_address: format!("n{id}:7401"),
-            voter: true,
-            lag_entries: None,
-        };
-        let mut cluster = Cluster {
-            cluster_id: Some("c".to_owned()),
-            node_id,
-            leader_id: Some(1),
-            term: 1,
-            members: (1..=3).map(member).collect(),
-            last_log_index: 9,
-            applied_index: 9,
-            snapshot_index: 0,
-            quorum_age_ms: Some(40),
-            ready: true,
-        };
-        change(&mut cluster);
-        let metrics = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n";
-        NodeReport {
-            address: format!("n{node_id}:7400"),
-            cluster: Ok(cluster),
+    #[test]
+    fn advertised_address_takes_precedence_but_admin_address_has_the_metrics() {
+        let at = |address: &str, metrics: &str| NodeReport {
+            address: address.to_owned(),
             metrics: metrics.to_owned(),
-            diagnostics: None,
+            ..node(1, |_| ())
+        };
+        for (advertised_metrics, expected) in [("direct", "direct"), ("", "other")] {
+            let merged =
+                merge_by_node(vec![at("other:1", "other"), at("n1:7400", advertised_metrics)]);
+            let [report] = &merged[..] else { panic!("the reports are not merged") };
+            assert_eq!((&*report.address, &*report.metrics), ("n1:7400", expected));
         }
-    }
-
-    pub(crate) fn unresponsive() -> NodeReport {
-        failed_with(ProbeError::Unresponsive("no answer".to_owned()))
-    }
-
-    pub(crate) fn failed_with(reason: ProbeError) -> NodeReport {
-        let (address, cluster) = ("gone:7400".to_owned(), Err(reason));
-        NodeReport { address, cluster, metrics: String::new(), diagnostics: None }
     }
 
     #[test]
