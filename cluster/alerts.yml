@@ -127,6 +127,16 @@ groups:
           description: >-
             Free at least twice reserve_bytes. As the leader, this node would grant no new lock.
           runbook: docs/operations/runbooks.md#oarlockdiskfull
+      - alert: OarlockDiskHung
+        expr: oarlock_disk_hung{job="oarlock"} == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} completes no sync, so the node does not count toward the quorum"
+          description: >-
+            Do not restart another node, because that can stop the cluster. Check the disk with
+            `journalctl -k`, and repair it or replace the node.
+          runbook: docs/operations/runbooks.md#oarlockdiskhung
       - alert: OarlockNodeDown
         expr: up{job="oarlock"} == 0 unless on (cluster, namespace, instance) up{job="oarlock-ready"} == 1
         for: 1m
@@ -155,6 +165,19 @@ groups:
           description: >-
             Check its log, its certificates, and the network between the nodes.
           runbook: docs/operations/runbooks.md#oarlocknotready
+      - alert: OarlockLinkBlocked
+        # A member that is down reports no links of its own, and is left to OarlockNodeDown.
+        expr: >-
+          oarlock_link_up{job="oarlock"} == 0 and on (cluster, namespace, to)
+          label_replace(group by (cluster, namespace, from) (oarlock_link_up{job="oarlock"}), "to", "$1", "from", "(.+)")
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node {{ $labels.from }} cannot connect to node {{ $labels.to }}, although both are running"
+          description: >-
+            This can prevent the next election. Check the firewalls in that direction. The log of
+            {{ $labels.instance }} has the error.
+          runbook: docs/operations/runbooks.md#oarlocklinkblocked
       - alert: OarlockElections
         # Every election increments the term, even if no node wins. The median ignores a node that
         # returns after a long absence or keeps restarting.
@@ -273,10 +296,13 @@ groups:
           runbook: docs/operations/runbooks.md#oarlockredisunavailable
       - alert: OarlockAuditLacksLines
         # A node counts a gap at its start before the first scrape, which increase() cannot see.
+        # The second part therefore compares with the last value from before the window. It needs a
+        # range for that, because a failed scrape leaves no value.
         expr: >-
           increase(oarlock_audit_entries_missing_total{job="oarlock"}[10m]) > 0
           or (oarlock_audit_entries_missing_total{job="oarlock"} > 0
-          unless oarlock_audit_entries_missing_total{job="oarlock"} offset 10m)
+          unless oarlock_audit_entries_missing_total{job="oarlock"}
+          == last_over_time(oarlock_audit_entries_missing_total{job="oarlock"}[1d] offset 10m))
         labels: {severity: ticket}
         annotations:
           summary: "The audit log of {{ $labels.instance }} has a gap"

@@ -45,6 +45,14 @@ struct BuildLabels {
     level: u16,
 }
 
+/// The Prometheus labels of the `oarlock_link_up` metric: the ID of the node that opens the
+/// connection, and that of the member that accepts it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct LinkLabels {
+    from: u64,
+    to: u64,
+}
+
 /// The Prometheus registry of one node, with a handle to each metric.
 pub struct Metrics {
     registry: Registry,
@@ -69,11 +77,13 @@ pub struct Metrics {
     commands_per_entry: Histogram,
     fsync_seconds: Histogram,
     disk_low: U64Gauge,
+    disk_hung: U64Gauge,
     log_bytes: U64Gauge,
     snapshot_bytes: U64Gauge,
     last_backup: U64Gauge,
     build: Family<BuildLabels, U64Gauge>,
     cluster: Family<[(&'static str, String); 1], U64Gauge>,
+    links: Family<LinkLabels, U64Gauge>,
     limits: LimitMetrics,
     process: ProcessMetrics,
 }
@@ -192,12 +202,7 @@ impl Metrics {
             ),
             wait_seconds: add(r, "wait_seconds", "Time from acquire to grant", duration()),
             hold_seconds: add(r, "hold_seconds", "Time for which locks were held", duration()),
-            estimate_ratio: add(
-                r,
-                "wait_estimate_ratio",
-                "Ratio of estimated to actual wait time of granted waiters; 1 is exact",
-                Histogram::new(exponential_buckets(0.125, 2.0, 8)),
-            ),
+            estimate_ratio: estimate_ratio(r),
             leaderships: zero(
                 r,
                 "leaderships",
@@ -215,6 +220,7 @@ impl Metrics {
             commands_per_entry: add(r, "commands_per_entry", "Commands in one log entry", batch()),
             fsync_seconds: add(r, "fsync_seconds", "Duration of an fsync of the log", latency()),
             disk_low: zero(r, "disk_low", "1 if the disk is nearly full"),
+            disk_hung: disk_hung(r),
             log_bytes: zero(r, "log_bytes", "Size of the log on disk, in bytes"),
             snapshot_bytes: zero(r, "snapshot_bytes", "Size of the latest snapshot, in bytes"),
             last_backup: zero(
@@ -229,6 +235,7 @@ impl Metrics {
                 "Always 1; labels give version, protocol and feature level",
             ),
             cluster: family(r, "cluster", &["id"], "Always 1; the label gives the cluster ID"),
+            links: links(r),
             limits: LimitMetrics::new(r),
             process: ProcessMetrics::started_now(),
             registry,
@@ -261,14 +268,27 @@ impl Metrics {
         // The registry comes last, because its encoding ends with the `# EOF` line.
         let mut body = String::with_capacity(8 * 1024);
         self.process.write_to(&mut body);
-        let result = self
-            .limits
-            .update_and_encode(state, || text::encode(&mut body, &self.registry.prometheus));
+        let result = self.limits.update_and_encode(state, || {
+            // Concurrent scrapes are serialized here, so none clears the links of another.
+            self.replace_links(state);
+            text::encode(&mut body, &self.registry.prometheus)
+        });
         if result.is_err() {
             // Writing to a string cannot fail. If it ever does, mark the output as incomplete.
             let _ = writeln!(body, "# the metrics could not be written");
         }
         body
+    }
+
+    /// Replaces the series of the links, so that a removed member has none.
+    fn replace_links(&self, state: &NodeState) {
+        self.links.clear();
+        for link in &state.links {
+            // `has_contact` would also count a connection in the opposite direction.
+            let is_up = !link.round_trips.is_empty();
+            let labels = LinkLabels { from: state.status.node_id, to: link.node_id };
+            self.links.get_or_create(&labels).set(is_up.into());
+        }
     }
 
     /// Counts an applied log entry, with the time since its proposal.
@@ -286,6 +306,11 @@ impl Metrics {
     /// Sets whether the disk is nearly full.
     pub fn disk_low(&self, is_low: bool) {
         self.disk_low.set(is_low.into());
+    }
+
+    /// Sets whether the log has stopped completing syncs although entries wait.
+    pub fn disk_hung(&self, is_hung: bool) {
+        self.disk_hung.set(is_hung.into());
     }
 
     /// Sets the size of the log on disk.
@@ -318,6 +343,19 @@ impl Metrics {
 
 pub(crate) fn seconds(ms: u64) -> f64 {
     Duration::from_millis(ms).as_secs_f64()
+}
+
+fn estimate_ratio(r: &mut Registry) -> Histogram {
+    let help = "Ratio of estimated to actual wait time of granted waiters; 1 is exact";
+    add(r, "wait_estimate_ratio", help, Histogram::new(exponential_buckets(0.125, 2.0, 8)))
+}
+
+fn disk_hung(r: &mut Registry) -> U64Gauge {
+    zero(r, "disk_hung", "1 if the log has completed no sync for 10 s although entries wait")
+}
+
+fn links(r: &mut Registry) -> Family<LinkLabels, U64Gauge> {
+    family(r, "link_up", &["from", "to"], "1 if this node can connect to another member")
 }
 
 /// Registers the counter of late writes. Each reason starts at zero, so that `increase` sees its

@@ -58,6 +58,7 @@ const NOTES: &[(&str, &str)] = &[
         "oarlock_last_backup_timestamp_seconds",
         "See [Monitor backups](../operations/backup.md#monitor-backups).",
     ),
+    ("oarlock_link_up", "The labels are node IDs. Each direction has its own series."),
     ("oarlock_stoppage", "See [Alarms](../api/cluster.md#alarms)."),
     ("oarlock_limit_used", "[Limits](limits.md) lists the values of the label."),
     (

@@ -40,8 +40,10 @@ HEALTHY: Node = {
     'oarlock_limit_max{limit="streams"}': (100, 0),
 }
 FOREIGN: Node = {name: it for name, it in HEALTHY.items() if name != CLUSTER_ID} | {OTHER_CLUSTER_ID: (1, 0)}
+LINKS_UP: Node = {f'oarlock_link_up{{from="{node}",to="4"}}': (1, 0) for node in (1, 2, 3)}
 # The second cluster is also busy, runs another release, and has credentials with the same names.
 NEIGHBOR: Node = {name: it for name, it in FOREIGN.items() if "build" not in name} | {
+    **LINKS_UP,
     "oarlock_log_applied_index": (1_000_000, 0),
     'oarlock_build{version="2"}': (1, 0),
     "oarlock_fsync_seconds_count": (0, 1e6),
@@ -71,6 +73,12 @@ def first_node(changes: Node) -> list[Node]:
     return [HEALTHY | changes, HEALTHY, HEALTHY]
 
 
+def linked(node_id: int, blocked_id: int | None = None) -> Node:
+    """Returns a healthy node of three, which can connect to all others except `blocked_id`."""
+    peers = {1, 2, 3} - {node_id}
+    return HEALTHY | {f'oarlock_link_up{{from="{node_id}",to="{it}"}}': (int(it != blocked_id), 0) for it in peers}
+
+
 def expiry(alert: str, series: str) -> list[tuple[str, int, list[Node]]]:
     return [
         (alert, 70, first_node({series: (9 * DAY, 0)})),
@@ -98,6 +106,11 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("CommitStalled", 10, first_node({"oarlock_commit_stalled": (1, 0)})),
     ("DiskFull", 10, first_node({"oarlock_disk_low": (1, 0), "oarlock_is_leader": (0, 0)})),
     ("DiskFull LeaderDiskFull", 10, first_node({"oarlock_disk_low": (1, 0)})),
+    ("DiskHung", 10, first_node({"oarlock_disk_hung": (1, 0)})),
+    ("", 10, [linked(1), linked(2), linked(3)]),
+    ("LinkBlocked", 10, [linked(1, blocked_id=3), linked(2), linked(3)]),
+    ("LinkBlocked", 10, [linked(1, blocked_id=3), linked(2, blocked_id=3), linked(3)]),
+    ("NodeDown", 10, [linked(1, blocked_id=3), linked(2, blocked_id=3), DOWN]),
     ("Restarts", 10, first_node({"process_start_time_seconds": (0, 60)})),
     ("Elections", 10, [HEALTHY | {"oarlock_term": (1, 1)}] * 3),
     ("SlowSync", 20, first_node(SLOW_DISK)),
@@ -228,6 +241,22 @@ class Monitoring(unittest.TestCase):
             series.append({"series": f'oarlock_cluster{{job="oarlock",id="{cluster_id}"}}', "values": values})
         alerts_by_minute = {10: "", 20: "MultipleClusters", 65: "MultipleClusters", 80: ""}
         self.evaluate([case(series, minute, alerts, "") for minute, alerts in alerts_by_minute.items()])
+
+    def test_audit_alert_fires_once_for_each_gap(self) -> None:
+        # The values of the counter, and the minutes at which the alert fires.
+        histories = {
+            "0x19 3x99 stale 3x60": (20, 25),
+            "0x19 3x99 stale _x29 3x30": (20, 25),
+            # The node is down for half an hour, and counts a gap at its start.
+            "0x19 stale _x29 3x130": (50, 55),
+            "0x19 3x99 stale _x29 2x30": (20, 25, 150, 155),
+        }
+        cases = []
+        for values, firing in histories.items():
+            series = input_series([{"up": (1, 0), "ready": (1, 0)}], "", 180)
+            series.append({"series": 'oarlock_audit_entries_missing_total{job="oarlock"}', "values": values})
+            cases += [case(series, it, "AuditLacksLines" if it in firing else "", "") for it in range(0, 180, 5)]
+        self.evaluate(cases)
 
     def test_backup_alert_ignores_changes_of_nodes(self) -> None:
         histories = {

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::json;
 
 use crate::cluster::soak;
-use crate::support::cluster::{Cluster, STABLE_LEADER, eventually};
+use crate::support::cluster::{Cluster, STABLE_LEADER, eventually, free_address};
 use crate::support::prometheus::{self, Scenario, Scrape, scrape, value};
 use crate::support::requires::{MOUNTS, PROMTOOL, require};
 use crate::support::small_disks::SmallDisks;
@@ -145,6 +145,28 @@ fn hung_disk_scenario(cluster: &Cluster, sync_ms: &Path) -> Scenario {
     panic!("an election interrupted each of {HANG_ATTEMPTS_MAX} attempts");
 }
 
+/// Records node 3 once it reports its disk as hung, and then repairs the disk.
+fn lasting_hang_scenario(cluster: &Cluster, sync_ms: &Path) -> Scenario {
+    let scrape_when = |what, is_hung: bool| {
+        eventually(what, || {
+            let now = scrape(cluster);
+            ((sample(&now, 3, "oarlock_disk_hung")? > 0.5) == is_hung).then_some(now)
+        })
+    };
+
+    fs::write(sync_ms, "1000000000").expect("the file is written");
+    write_entries(cluster, 3);
+    let mut hung = scrape_when("node 3 reports that its disk hangs", true);
+    fs::write(sync_ms, "0").expect("the file is written");
+    scrape_when("node 3 has recovered", false);
+    cluster.wait_ready(3);
+
+    // Whether the node is still ready depends on which of its writes wait for the disk.
+    hung.remove("oarlock_ready{job=\"oarlock\",instance=\"node3\"}");
+    let fires = &["OarlockDiskHung"];
+    Scenario { name: "a disk stays hung", before: hung.clone(), after: hung, minutes: 20, fires }
+}
+
 /// Writes entries until the log of node 3 grows between two scrapes without a completed sync.
 /// Returns these scrapes, or `None` if an election has ended `term`.
 fn scrape_around_growth_without_sync(cluster: &Cluster, term: f64) -> Option<(Scrape, Scrape)> {
@@ -236,6 +258,7 @@ fn every_alert_fires_only_in_its_scenario() {
     record("a disk is slow", &["OarlockSlowSync"], 20, &|| {
         grows("oarlock_fsync_seconds_count", 2.0);
     });
+    scenarios.push(lasting_hang_scenario(&cluster, &sync_ms));
     scenarios.push(hung_disk_scenario(&cluster, &sync_ms));
     let now = scrape(&cluster);
 
@@ -248,7 +271,7 @@ fn every_alert_fires_only_in_its_scenario() {
         before,
         after: scrape(&cluster),
         minutes: 400,
-        fires: &["OarlockFarBehind", "OarlockNotReady"],
+        fires: &["OarlockFarBehind", "OarlockLinkBlocked", "OarlockNotReady"],
     });
 
     let start_time = "process_start_time_seconds{job=\"oarlock\",instance=\"node3\"}";
@@ -268,6 +291,33 @@ fn every_alert_fires_only_in_its_scenario() {
     let rules = &yaml::read("cluster/alerts.yml")[0]["groups"][0]["rules"];
     let all = rules.as_array().expect("an array").iter().filter_map(|rule| rule["alert"].as_str());
     assert_eq!(fired, all.collect::<BTreeSet<_>>(), "each alert has a state");
+}
+
+#[test]
+fn link_metric_shows_link_that_is_blocked_in_one_direction() {
+    let mut cluster = Cluster::with(STABLE_LEADER);
+    make_node_1_leader(&cluster);
+
+    // Node 3 still connects to the others, but no longer listens at the address that they dial.
+    let config = fs::read_to_string(cluster.config(3)).expect("the config is readable");
+    let listen = config.lines().find(|line| line.starts_with("peer_address ="));
+    let listen = listen.expect("the config has a peer address");
+    let moved = format!("peer_address = \"{}\"\nadvertise_{listen}", free_address());
+    fs::write(cluster.config(3), config.replacen(listen, &moved, 1))
+        .expect("the config is written");
+    cluster.kill(3);
+    cluster.restart(3);
+
+    eventually("only the links to node 3 are down", || {
+        let now = scrape(&cluster);
+        let is_as_expected = |(from, to): (u64, u64)| {
+            let labels = format!(r#"job="oarlock",instance="node{from}",from="{from}",to="{to}""#);
+            let is_up = now.get(&format!("oarlock_link_up{{{labels}}}")).map(|up| *up > 0.5);
+            is_up == Some(to != 3)
+        };
+        let links = [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)];
+        links.into_iter().all(is_as_expected).then_some(())
+    });
 }
 
 /// Returns synthetic scenarios, each of which changes a few series of a healthy scrape.

@@ -97,8 +97,14 @@ impl Scenario {
         let checks_disk = self.fires.contains(&"OarlockSlowSync");
         // The age of the last comparison rises and falls, so two scrapes show no trend.
         let checks_comparison = self.fires.contains(&"OarlockStatesNotCompared");
+        // A link is down for a moment after each start of a node.
+        let checks_links = self
+            .fires
+            .iter()
+            .any(|alert| ["OarlockLinkBlocked", "OarlockNodeDown"].contains(alert));
         let is_included = |name: &&String| {
             (checks_disk || !name.starts_with("oarlock_fsync_seconds_bucket"))
+                && (checks_links || !name.starts_with("oarlock_link_up"))
                 && (checks_comparison || !name.starts_with("oarlock_comparison_age_seconds"))
         };
         let names = self.before.keys().chain(self.after.keys()).filter(is_included);

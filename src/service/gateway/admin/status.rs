@@ -11,7 +11,7 @@ use oarlock_core::time::LeaseTime;
 use crate::Service;
 use crate::access::usage::limits;
 use crate::access::usage::report::UsageReport;
-use crate::diagnostics::RaftDiagnostics;
+use crate::diagnostics::{Link, RaftDiagnostics};
 use crate::gateway::admin::issuers::KeyFreshness;
 use crate::identity::auth::expiry_warnings::ExpiryReport;
 use crate::identity::auth::identity;
@@ -51,6 +51,8 @@ pub struct NodeState {
     pub open_identities: Vec<String>,
     /// The usage by identity. Only [`Service::metrics_state`] fills this in.
     pub usage: UsageReport,
+    /// The links to the other members. Only [`Service::metrics_state`] fills this in.
+    pub links: Vec<Link>,
 }
 
 impl Service {
@@ -84,7 +86,7 @@ impl Service {
 
         // The status shows the limits of ordinary callers, without the reserve for operators.
         let has_force = false;
-        // `open_identities` and `usage` are left to `metrics_state`.
+        // `open_identities`, `usage` and `links` are left to `metrics_state`.
         NodeState {
             status: self.replicator.status(),
             leadership,
@@ -120,14 +122,16 @@ impl Service {
             issuers: self.key_freshness(),
             open_identities: Vec::new(),
             usage: UsageReport::default(),
+            links: Vec::new(),
         }
     }
 
-    /// Like [`Service::node_state`], with the usage of all identities on this node.
+    /// Like [`Service::node_state`], with the usage of all identities on this node, and its links.
     pub fn metrics_state(&self) -> NodeState {
         NodeState {
             open_identities: self.open_identities(),
             usage: self.local_usage(None),
+            links: self.raft_diagnostics().links,
             ..self.node_state()
         }
     }
