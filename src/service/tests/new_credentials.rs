@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oarlock_core::command::{Command, Operation, RecordPrecondition};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::permissions::{enable_auth, new_credential};
 use super::{FollowerAndLeader, ForwardFailure, follower_of, leads};
@@ -145,4 +145,17 @@ async fn follower_without_leader_decides_all_but_unknown_token_ids_immediately()
     assert_eq!(started.elapsed(), Duration::ZERO);
     assert_eq!(pair.authenticate(&unknown_token(0)).await.err(), Some(ServiceError::Unverified));
     assert!(started.elapsed() < Duration::from_secs(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_that_is_cut_off_lists_credentials_immediately() {
+    let (pair, _, _) = follower_with_auth().await;
+    pair.follower.is_cut_off.store(true, Ordering::Relaxed);
+    // The node's uptime counts from the start of its pause detector.
+    let running = timeout(Duration::from_secs(5), pair.local.watch_pauses());
+    running.await.expect_err("the detector never ends");
+
+    let started = Instant::now();
+    pair.local.catch_up_if_possible().await;
+    assert_eq!(started.elapsed(), Duration::ZERO);
 }

@@ -63,7 +63,9 @@ impl Service {
     /// Catches up before this node lists credentials. Without a quorum, an operator still gets the
     /// list as this node knows it.
     pub async fn catch_up_if_possible(&self) {
-        self.catch_up().await;
+        if !self.is_cut_off() {
+            self.catch_up().await;
+        }
     }
 
     /// Catches up with the leader, and waits for an election as long as any other request would.
