@@ -186,7 +186,8 @@ pub struct Config {
     /// whichever is less, and does not rotate a file that was created without rotation by the node.
     pub audit_bytes_max: u64,
     /// `error`, `warn`, `info`, `debug` or `trace`, or a filter of the tracing crate, such as
-    /// `info,oarlock_raft=debug`.
+    /// `info,oarlock_raft=debug`. Use the names of crates as targets, because modules can move
+    /// between releases.
     pub log_level: String,
     /// Format of the log on standard error: `text` or `json`.
     pub log_format: LogFormat,

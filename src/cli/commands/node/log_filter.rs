@@ -1,8 +1,9 @@
 //! Translates module paths of earlier releases in the `log_level` setting.
 //!
 //! A log line's target is the path of the module that writes it, and users name these paths in
-//! filters such as `info,oarlock_raft::birth=debug`. When a module that logs is moved or renamed,
-//! it needs an entry here, or such a filter would silently stop matching.
+//! filters such as `info,oarlock_raft::birth=debug`. Such a filter silently stops matching when the
+//! module moves. The manual therefore promises only the names of crates, and only a renamed crate
+//! needs a new entry here. Releases up to 0.5.0 had no such limit, so their modules are listed too.
 
 /// The modules of the releases that had a single crate, and the crates that they became.
 const SINGLE_CRATE: &[(&str, &str)] = &[
@@ -61,20 +62,42 @@ const MOVED: &[(&str, &str)] = &[
     ("oarlock_surfaces::net::surface", "oarlock_protocols::net::protocol"),
 ];
 
+/// The modules of release `dfcfce9` that have moved, and their current paths. A module that was
+/// split has an entry for each part.
+const MOVED_LATER: &[(&str, &str)] = &[
+    ("oarlock_node::client_sockets", "oarlock_node::run"),
+    ("oarlock_node::process", "oarlock_node::run"),
+    ("oarlock_protocols::net::listener", "oarlock_protocols::net::listener"),
+    ("oarlock_protocols::net::listener", "oarlock_protocols::net::tcp"),
+    ("oarlock_raft::transport::admission", "oarlock_raft::transport::verification"),
+    ("oarlock_service::accounts", "oarlock_service::identity::accounts"),
+    ("oarlock_service::gateway::advertise", "oarlock_service::gateway::admin::advertise"),
+    (
+        "oarlock_service::gateway::cancellation",
+        "oarlock_service::gateway::forwarding::cancellation",
+    ),
+    ("oarlock_service::gateway::work_pool::threads", "oarlock_service::gateway::work_pool::cpu"),
+    ("oarlock_service::leader::identities", "oarlock_service::leader::identity::identities"),
+    ("oarlock_service::leader::issuers", "oarlock_service::leader::identity::issuers"),
+    ("oarlock_service::leader::key_refresh", "oarlock_service::leader::identity::key_refresh"),
+    ("oarlock_service::leader::tokens", "oarlock_service::leader::identity::tokens"),
+];
+
 /// Returns the filter with the current path for each target.
 pub(super) fn with_current_targets(filter: &str) -> String {
-    let mut directives = Vec::new();
-    for directive in filter.split(',') {
-        // The tables apply in the order of the releases, because a module may have moved twice.
-        let after_crate_split = rename_target(directive, SINGLE_CRATE);
-        directives.push(rename_target(&after_crate_split, MOVED));
+    let mut directives: Vec<String> = filter.split(',').map(str::to_owned).collect();
+    // The tables apply in the order of the releases, because a module may have moved twice.
+    for table in [SINGLE_CRATE, MOVED, MOVED_LATER] {
+        directives =
+            directives.iter().flat_map(|directive| rename_target(directive, table)).collect();
     }
     directives.join(",")
 }
 
-/// Replaces the longest listed path with which the directive's target starts. Only whole path
-/// segments match, so an entry for `writer` leaves `writer_thread` alone.
-fn rename_target(directive: &str, table: &[(&str, &str)]) -> String {
+/// Replaces the longest listed path with which the directive's target starts, and returns a
+/// directive for each entry of that path. Only whole path segments match, so an entry for `writer`
+/// leaves `writer_thread` alone.
+fn rename_target(directive: &str, table: &[(&str, &str)]) -> Vec<String> {
     let mut candidates = Vec::new();
     for (former, current) in table {
         if let Some(rest) = directive.trim_start().strip_prefix(former)
@@ -85,10 +108,11 @@ fn rename_target(directive: &str, table: &[(&str, &str)]) -> String {
     }
 
     // The longest path leaves the shortest rest.
-    match candidates.into_iter().min_by_key(|(_, rest)| rest.len()) {
-        Some((current, rest)) => format!("{current}{rest}"),
-        None => directive.to_owned(),
-    }
+    let Some(shortest) = candidates.iter().map(|(_, rest)| rest.len()).min() else {
+        return vec![directive.to_owned()];
+    };
+    candidates.retain(|(_, rest)| rest.len() == shortest);
+    candidates.iter().map(|(current, rest)| format!("{current}{rest}")).collect()
 }
 
 #[cfg(test)]
@@ -104,6 +128,15 @@ mod tests {
             ("oarlock_surfaces::redis", "oarlock_protocols::redis"),
             ("oarlock_raft::birth[{peer}]=off", "oarlock_raft::startup::bootstrap[{peer}]=off"),
             ("oarlock::cli=warn,openraft=warn", "oarlock::cli=warn,openraft=warn"),
+            (
+                "warn,oarlock_service::leader::tokens=info",
+                "warn,oarlock_service::leader::identity::tokens=info",
+            ),
+            ("oarlock_service::accounts::account", "oarlock_service::identity::accounts::account"),
+            (
+                "oarlock::net::listener=off",
+                "oarlock_protocols::net::listener=off,oarlock_protocols::net::tcp=off",
+            ),
         ] {
             assert_eq!(with_current_targets(former), current);
         }
