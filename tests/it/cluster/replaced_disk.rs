@@ -46,6 +46,7 @@ impl Hosts {
             WORKSTATION,
             "oarlock pki init --cluster-name locks
              for n in 1 2 3; do oarlock pki node $n --host 10.0.0.$n; done
+             for n in 1 2 3; do echo connections_max = 777 >> pki/node-$n.toml; done
              for n in 1 2 3; do scp pki/ca.crt pki/ca.crl pki/node-$n.* root@10.0.0.$n:; done",
         );
         for host in 1..=3 {
@@ -159,6 +160,13 @@ fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
     hosts.run(WORKSTATION, &replace.replace("/var/lib/oarlock", "data"));
     assert!(!hosts.home(2).join("etc/node-2.key").exists());
     assert!(!hosts.home(2).join("data.old").exists());
+
+    // The replacement has the added setting, and so do the files for the machines of a restore.
+    assert_contains(&hosts.read(2, "etc/oarlock.toml"), "connections_max = 777");
+    for id in [1, 3, 4] {
+        let master_copy = hosts.read(WORKSTATION, &format!("pki/node-{id}.toml"));
+        assert_contains(&master_copy, "connections_max = 777");
+    }
 
     // Host 2 still has its join token, and the other hosts still list node 2.
     hosts.run(WORKSTATION, "oarlock backup locks.backup; scp locks.backup root@10.0.0.1:");

@@ -14,7 +14,7 @@ use oarlock_tls::pem::certificates;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, SanType};
 
 use super::authority::cluster_name;
-use super::configuration::{self, Member};
+use super::configuration::{self, ExistingFile, Member};
 use super::{
     CRL_FILE, DAY, PUBLIC_MODE, error_with_context, io_error_at, issue, read_revocations, sign_crl,
     tls_file_error, write_file,
@@ -25,6 +25,9 @@ use crate::cli::{CliError, print};
 
 /// Subject alternative names that every node certificate includes.
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// The extension of the configuration file of a node that is no longer a member.
+const RETIRED_EXTENSION: &str = "toml-forgotten";
 
 /// Validity of the initial CRL, in days.
 const INITIAL_CRL_DAYS: u32 = 365;
@@ -85,10 +88,7 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
         let new_path = node_file(dir, id, "key-forgotten");
         fs::rename(&key_path, new_path).map_err(io_error_at(&key_path))?;
     }
-    let config_path = node_file(dir, id, "toml");
-    if config_path.exists() {
-        fs::remove_file(&config_path).map_err(io_error_at(&config_path))?;
-    }
+    retire_configuration(dir, id)?;
 
     let member_ids = write_configurations(dir, &cluster_name)?;
     let member_ids: Vec<String> = member_ids.iter().map(u64::to_string).collect();
@@ -100,6 +100,17 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
         member_ids.join(", ")
     ));
     Ok(())
+}
+
+/// Renames a node's configuration file, and returns whether there was one. A replacement on the same
+/// host still gets its settings.
+fn retire_configuration(dir: &Path, id: u64) -> Result<bool, CliError> {
+    let path = node_file(dir, id, "toml");
+    if !path.exists() {
+        return Ok(false);
+    }
+    fs::rename(&path, node_file(dir, id, RETIRED_EXTENSION)).map_err(io_error_at(&path))?;
+    Ok(true)
 }
 
 fn node_file(dir: &Path, id: u64, extension: &str) -> PathBuf {
@@ -239,8 +250,8 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
     Ok(Some(hosts))
 }
 
-/// Rewrites the configuration of every node that has a key and a host, because each file lists all
-/// members. Returns their ids.
+/// Creates or updates the configuration of every node that has a key and a host, because each file
+/// lists all members. Returns their ids.
 fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
     let mut members = find_nodes(dir, cluster_name)?;
 
@@ -252,11 +263,9 @@ fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliE
         members.iter().all(|member| is_loopback(&member.host) || member.host.starts_with("127."));
     if !is_single_machine {
         for member in members.extract_if(.., |member| is_loopback(&member.host)) {
-            let stale_file = node_file(dir, member.id, "toml");
             // The node's file from an earlier run would describe a cluster without the other nodes.
             // Only its removal causes a warning, so that later runs do not repeat that.
-            if stale_file.exists() {
-                fs::remove_file(&stale_file).map_err(io_error_at(&stale_file))?;
+            if retire_configuration(dir, member.id)? {
                 warn(&format!("node {} is left out, because its host is on loopback", member.id));
             }
         }
@@ -268,11 +277,58 @@ fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliE
     members.retain(|member| seen_hosts.insert(member.host.clone()));
     members.reverse();
 
+    // Read all files first, because each has the addresses under which the others list its node.
+    let mut files = Vec::new();
+    let mut entries = Vec::new();
     for member in &members {
-        let text = configuration::text(member, &members, cluster_name);
+        let path = existing_configuration(dir, member, cluster_name);
+        let file = path.as_deref().map(read_configuration).transpose()?;
+        entries.push(member.members_entry(file.as_ref()));
+        files.push(file);
+    }
+
+    for (member, file) in members.iter().zip(files) {
+        let text = match file {
+            Some(file) => file.updated(member, &entries),
+            None => configuration::text(member, &entries, cluster_name),
+        };
         write_file(&node_file(dir, member.id, "toml"), &text, PUBLIC_MODE)?;
     }
     Ok(members.iter().map(|member| member.id).collect())
+}
+
+fn read_configuration(path: &Path) -> Result<ExistingFile, CliError> {
+    let text = fs::read_to_string(path).map_err(io_error_at(path))?;
+    ExistingFile::parse(text)
+        .map_err(|error| error_with_context(&format!("cannot update {}", path.display()), error))
+}
+
+/// Returns the file with a member's settings: its own, or else that of the latest node on its host.
+fn existing_configuration(dir: &Path, member: &Member, cluster_name: &str) -> Option<PathBuf> {
+    let own_path = node_file(dir, member.id, "toml");
+    if own_path.exists() {
+        return Some(own_path);
+    }
+
+    let mut predecessors = Vec::new();
+    for entry in fs::read_dir(dir).ok()?.flatten() {
+        for extension in ["toml", RETIRED_EXTENSION] {
+            if let Some(id) = node_id_of_file(&entry.file_name(), extension)
+                && host_of(dir, id, cluster_name)
+                    .is_ok_and(|host| host.as_ref() == Some(&member.host))
+            {
+                predecessors.push((id, entry.path()));
+            }
+        }
+    }
+    predecessors.into_iter().max().map(|(_, path)| path)
+}
+
+/// Returns the host at which the configurations list a node, or `None` if it has none.
+fn host_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<String>, CliError> {
+    // Other machines cannot reach a loopback address, so prefer any other.
+    let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
+    Ok(hosts.into_iter().min_by_key(|host| is_loopback(host)))
 }
 
 /// Returns the nodes that have a key and a host. `pki forget` and `pki revoke` rename a node's key,
@@ -281,20 +337,18 @@ fn find_nodes(dir: &Path, cluster_name: &str) -> Result<Vec<Member>, CliError> {
     let mut nodes = Vec::new();
     for entry in fs::read_dir(dir).map_err(io_error_at(dir))? {
         let file_name = entry.map_err(io_error_at(dir))?.file_name();
-        let Some(id) = node_id_of_key_file(&file_name) else { continue };
-
-        // Other machines cannot reach a loopback address, so prefer any other.
-        let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
-        if let Some(host) = hosts.into_iter().min_by_key(|host| is_loopback(host)) {
+        let Some(id) = node_id_of_file(&file_name, "key") else { continue };
+        if let Some(host) = host_of(dir, id, cluster_name)? {
             nodes.push(Member { id, host });
         }
     }
     Ok(nodes)
 }
 
-/// Returns 4 for `node-4.key`, and `None` for any file that is not a node's key.
-fn node_id_of_key_file(file_name: &OsStr) -> Option<u64> {
-    file_name.to_str()?.strip_prefix("node-")?.strip_suffix(".key")?.parse().ok()
+/// Returns 4 for `node-4.key` and the extension `key`, and `None` for any other kind of file.
+fn node_id_of_file(file_name: &OsStr, extension: &str) -> Option<u64> {
+    let stem = file_name.to_str()?.strip_suffix(extension)?.strip_suffix('.')?;
+    stem.strip_prefix("node-")?.parse().ok()
 }
 
 #[cfg(test)]
@@ -382,6 +436,32 @@ mod tests {
         assert!(!text.contains("10.0.0.2") && !dir.join("node-2.toml").exists(), "{text}");
         assert_eq!(write_configurations(dir, "locks").expect("the configs are written"), [1, 3, 4]);
         forget(dir, 9).expect_err("there is no such node");
+    }
+
+    #[test]
+    fn added_settings_survive_renewal_and_replacement() {
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        let dir = dir.path();
+        init(dir, "locks", 9).expect("the CA is created");
+        let read = |id| fs::read_to_string(node_file(dir, id, "toml")).expect("a readable file");
+        for id in 1..=3 {
+            node(dir, id, &[format!("10.0.0.{id}")], 9).expect("the certificate is issued");
+            let edited = format!("{}redis_address = \"10.0.0.{id}:7402\"\n", read(id));
+            fs::write(node_file(dir, id, "toml"), edited).expect("the file is written");
+        }
+
+        node(dir, 1, &[], 9).expect("the certificate is renewed");
+        forget(dir, 2).expect("the node is forgotten");
+        node(dir, 4, &["10.0.0.2".to_owned()], 9).expect("the certificate is issued");
+        node(dir, 5, &["10.0.0.5".to_owned()], 9).expect("the certificate is issued");
+
+        for (id, host) in [(1, 1), (3, 3), (4, 2)] {
+            let text = read(id);
+            let config = oarlock_node::config::Config::parse(&text, []).expect("a valid config");
+            assert_eq!((config.node_id, config.members.len()), (id, 4));
+            assert!(text.contains(&format!("redis_address = \"10.0.0.{host}:7402\"")), "{text}");
+        }
+        assert!(!read(5).contains("redis_address"), "node 5 is on another host");
     }
 
     #[test]
