@@ -23,7 +23,7 @@ impl Drop for Balancer {
 
 /// Starts `haproxy` with the shipped configuration, in which `addresses` replaces the documented
 /// ones. Its log goes to `dir/haproxy.log`.
-fn balance(dir: &Path, addresses: &[(String, String)], cluster_id: Option<&str>) -> Balancer {
+fn balance(dir: &Path, addresses: &[(String, String)], variables: &[(&str, &str)]) -> Balancer {
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/haproxy.cfg");
     let mut text = fs::read_to_string(shipped).expect("the config is readable");
     for (documented, actual) in addresses {
@@ -36,7 +36,7 @@ fn balance(dir: &Path, addresses: &[(String, String)], cluster_id: Option<&str>)
 
     let log = fs::File::create(dir.join("haproxy.log")).expect("the file is created");
     let mut haproxy = Command::new("haproxy");
-    haproxy.env_remove("OARLOCK_CLUSTER").envs(cluster_id.map(|id| ("OARLOCK_CLUSTER", id)));
+    haproxy.env_remove("OARLOCK_CLUSTER").env_remove("OARLOCK_CA").envs(variables.iter().copied());
     haproxy.arg("-f").arg(&config).stdin(Stdio::null()).stderr(log);
     Balancer(haproxy.stdout(Stdio::null()).spawn().expect("the command starts"))
 }
@@ -65,7 +65,7 @@ fn load_balancer_with_cluster_id_marks_foreign_node_down() {
     let cluster_id = own.retry_request("GET", "/v1/cluster", "").text("cluster_id");
     let address = free_address();
     let addresses = addresses(&address, [own.api(1), foreign.api(1), own.api(1)]);
-    let _balancer = balance(own.dir.path(), &addresses, Some(&cluster_id));
+    let _balancer = balance(own.dir.path(), &addresses, &[("OARLOCK_CLUSTER", &cluster_id)]);
 
     eventually("the foreign node is down for both ports", || {
         let log = fs::read_to_string(own.dir.path().join("haproxy.log")).ok()?;
@@ -82,12 +82,46 @@ fn load_balancer_with_cluster_id_marks_foreign_node_down() {
 
 #[test]
 #[ignore = "needs haproxy"]
+fn load_balancer_with_ca_serves_nodes_that_use_tls() {
+    require(&[HAPROXY]);
+    let mut cluster = Cluster::of(1, "");
+    let dir = cluster.dir.path().to_owned();
+    let succeeds = |arguments: &[&str]| {
+        let mut oarlock = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        let output = oarlock.args(arguments).current_dir(&dir).env_clear().output();
+        output.expect("the command starts").status.success()
+    };
+    assert!(succeeds(&["pki", "init"]) && succeeds(&["pki", "node", "1"]));
+    let [ca, crt, key] = ["ca.crt", "node-1.crt", "node-1.key"]
+        .map(|file| dir.join("pki").join(file).display().to_string());
+    let tls = format!("tls_cert = {crt:?}\ntls_key = {key:?}\ntls_client_ca = {ca:?}");
+    cluster.add_settings(1, &tls);
+    cluster.launch_all();
+
+    let address = free_address();
+    let mut replacements = addresses(&address, [cluster.api(1); 3]);
+    replacements.push(("mode tcp".to_owned(), "mode tcp\n    option log-health-checks".to_owned()));
+    let _balancer = balance(&dir, &replacements, &[("OARLOCK_CA", &ca)]);
+
+    // HAProxy uses a node before its first check, so a response alone would prove nothing.
+    eventually("the checks of all backends succeed", || {
+        let log = fs::read_to_string(dir.join("haproxy.log")).ok()?;
+        let is_up = |backend| log.contains(&format!("server {backend}/node1 succeeded"));
+        ["api", "redis", "listening"].into_iter().all(is_up).then_some(())
+    });
+    eventually("a client reaches the node", || {
+        succeeds(&["list", "--endpoint", &address, "--ca", &ca]).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs haproxy"]
 fn clients_behind_load_balancer_keep_locks_when_node_dies() {
     require(&[HAPROXY]);
     let mut cluster = Cluster::with(ALL_PROTOCOLS);
     let address = free_address();
     let addresses = addresses(&address, [1, 2, 3].map(|id| cluster.api(id)));
-    let _balancer = balance(cluster.dir.path(), &addresses, None);
+    let _balancer = balance(cluster.dir.path(), &addresses, &[]);
     let ready = || {
         send_request(&address, "GET", "/readyz", "", TIMEOUT)
             .ok()

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from .cluster import Cluster
-from .node import Node
+from .node import ENVIRONMENT, Node
 from .ports import HOST, reserve_port
 from .waiting import TIMEOUT_S, eventually
 
@@ -33,7 +33,8 @@ class LoadBalancer:
         api_config.write_text(f"global\n    stats socket {self._api_socket} level admin\n")
 
         with self.log.open("wb") as log:
-            process = subprocess.Popen(["haproxy", "-f", api_config, "-f", config], stdout=log, stderr=log)
+            command = ["haproxy", "-f", str(api_config), "-f", str(config)]
+            process = subprocess.Popen(command, stdout=log, stderr=log, env=ENVIRONMENT)
         cluster.cleanup.enter_context(process)
         cluster.cleanup.callback(process.kill)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from testbed import (
     ALL_PROTOCOLS,
+    ENVIRONMENT,
     ONE_THREAD,
     STABLE_TIMEOUTS,
     Cluster,
@@ -169,9 +170,8 @@ class Lab:
         config = re.sub(r"(?m)^ *server \S+ 10\..*\n", "", config)
         if len(self.cluster.nodes) == 1:
             config = re.sub(r"(?m)^ *use-server .*\n", "", config)
-        if self.ca is not None:
-            config = replace(config, "default-server check", f"default-server check check-ssl ca-file {self.ca}")
+        variables = ENVIRONMENT if self.ca is None else {**ENVIRONMENT, "OARLOCK_CA": str(self.ca)}
 
         path = self.directory / "haproxy.cfg"
         path.write_text(config)
-        await self.serve("haproxy", "-f", path, port=self.http_port)
+        await self.serve("haproxy", "-f", path, port=self.http_port, env=variables)
