@@ -189,6 +189,10 @@ impl RegisteredClient {
         let _ = self.is_killed.subscribe().wait_for(|is_killed| *is_killed).await;
     }
 
+    pub(crate) fn is_killed(&self) -> bool {
+        *self.is_killed.borrow()
+    }
+
     pub(crate) fn change(&self, info: ClientInfo) {
         *self.info() = info;
     }

@@ -225,7 +225,8 @@ impl Session {
                     for reply in &replies.unwrap_or_else(|error_reply| vec![error_reply]) {
                         self.send(reply, out);
                     }
-                    // The command was QUIT.
+                    // The command was QUIT, or a CLIENT KILL of this connection.
+                    self.is_closing |= self.registration().is_killed();
                     if self.is_closing {
                         return;
                     }
@@ -267,10 +268,13 @@ impl Session {
 
         // The service reports a cancelled write as a missing leader. That would mislead a client
         // that has only half-closed its connection, and still reads.
-        if code == "LOADING" && self.request.is_cancelled() {
-            error::closed_too_early().write(self.info.version, out);
-        } else {
+        if code != "LOADING" || !self.request.is_cancelled() {
             reply.write(self.info.version, out);
+        } else if self.registration().is_killed() {
+            // As in Redis, a killed client gets no reply.
+            self.interrupt();
+        } else {
+            error::closed_too_early().write(self.info.version, out);
         }
     }
 
@@ -548,13 +552,22 @@ impl Session {
     /// Runs a command on an overlay of its keys, and commits its changes. The command runs again
     /// after a conflict. It uses no work pool, so its cost must be bounded by the size of a value.
     pub(crate) async fn compute(&self, plan: &Plan) -> Reply {
-        self.compute_as(&self.request, plan).await.reply
+        self.compute_as(&self.request, plan, &[]).await.reply
     }
 
-    /// Like [`Self::compute`], in any context.
-    pub(super) async fn compute_as(&self, request: &RequestContext, plan: &Plan) -> Computed {
+    /// Like [`Self::compute`], in any context. The keys in `awaited_lists` count as absent while
+    /// they have another type.
+    pub(super) async fn compute_as(
+        &self,
+        request: &RequestContext,
+        plan: &Plan,
+        awaited_lists: &[LockName],
+    ) -> Computed {
         let run = |keys: Arc<KeySnapshot>| {
             let mut overlay = KeyOverlay::new(&keys);
+            for name in awaited_lists {
+                overlay.hide_unless_list(name);
+            }
             ready(Ok(match plan.run(&mut overlay) {
                 Ok(reply) => {
                     let writes = overlay.changes();

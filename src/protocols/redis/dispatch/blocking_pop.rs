@@ -28,12 +28,14 @@ impl Session {
         // woken.
         let queued = self.shared.pop_queues.join(plan.source_lists());
         let mut stream_permit = None;
+        let mut awaited_lists = Vec::new();
         let mut deadline = std::pin::pin!(sleep(timeout));
         loop {
             // A new list appears as the grant of its lock. Take the revision before reading the
             // keys, so that no grant is missed in between.
             let from_revision = service.recent().next_revision();
-            let Computed { reply, put_back } = self.compute_as(&self.request, plan).await;
+            let Computed { reply, put_back } =
+                self.compute_as(&self.request, plan, &awaited_lists).await;
             let are_lists_empty = matches!(reply, Reply::NilArray | Reply::Nil);
             if !are_lists_empty {
                 // A close ends a wait, so it is no half-close, and nobody would read the reply.
@@ -53,6 +55,8 @@ impl Session {
                     Ok(permit) => stream_permit = Some(permit),
                     Err(error) => return error.into(),
                 }
+                // As in Redis, a key of another type is an error only before the wait.
+                awaited_lists.extend(plan.source_lists());
             }
 
             tokio::select! {
@@ -88,7 +92,7 @@ impl Session {
     /// The pop takes a commit, in which a client can time out. The item may be the only signal
     /// that wakes the waiters of a lock.
     async fn put_back(&self, push: &Plan) -> bool {
-        let pushed = self.compute_as(&self.request.detached(), push).await;
+        let pushed = self.compute_as(&self.request.detached(), push, &[]).await;
         if let Reply::Error(error) | Reply::Rejected(error) = pushed.reply {
             tracing::info!(?error, "cannot return the item that a disconnected client has popped");
             return false;

@@ -15,6 +15,8 @@ use oarlock_core::time::LeaseTime;
 use oarlock_core::txn_effect::TxnEffect;
 use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness, WriteSet};
 
+use super::value::type_of;
+
 /// The state of a Redis key, as a command sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum KeyState<'a> {
@@ -130,6 +132,16 @@ impl<'a> KeyOverlay<'a> {
         if self.peek(name).is_none() {
             self.changed.insert(name.clone(), (KeyState::Free, Mutation::Nothing));
             self.assumed.push(name.clone());
+        }
+    }
+
+    /// Treats a key as absent if it has another type than a list. The computation must not create
+    /// that key.
+    pub(crate) fn hide_unless_list(&mut self, name: &LockName) {
+        if let Ok(KeyState::Held { payload, .. }) = self.key(name)
+            && type_of(&payload) != "list"
+        {
+            self.changed.insert(name.clone(), (KeyState::Free, Mutation::Nothing));
         }
     }
 

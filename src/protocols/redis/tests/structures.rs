@@ -174,6 +174,54 @@ async fn killed_client_takes_no_item() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_that_kills_itself_gets_no_reply_to_later_commands() {
+    for later in ["set after 1", "incr after", "ping"] {
+        let node = node();
+        let mut client = node.connect();
+        client.send(format!("client kill type normal skipme no\r\n{later}\r\n").as_bytes()).await;
+        assert_eq!(client.read_until_closed().await, ":1\r\n", "{later}");
+        node.connect().assert_replies("exists after\r\n", ":0\r\n").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn killed_client_gets_no_error_for_rest_of_its_pipeline() {
+    let node = node();
+    node.solo.delay_commits(Duration::from_millis(20));
+    let mut killed = blocked_client(&node, "incr before\r\nincr after").await;
+
+    let mut operator = node.connect();
+    operator.assert_replies("client kill type normal\r\n", ":1\r\n").await;
+    let replies = killed.read_until_closed().await;
+    assert!(!replies.contains("LOADING"), "{replies}");
+    operator.assert_replies("exists after\r\n", ":0\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_client_keeps_waiting_while_its_key_has_another_type() {
+    let replace_in_one_step = "multi\r\ndel a\r\nrpush a x\r\nexec\r\n";
+    for (command, push, reply) in [
+        ("blpop a 0", "del a\r\nrpush a x\r\n", "*2\r\n$1\r\na\r\n$1\r\nx\r\n"),
+        ("blpop a 0", replace_in_one_step, "*2\r\n$1\r\na\r\n$1\r\nx\r\n"),
+        ("blpop a b 0", "rpush b x\r\n", "*2\r\n$1\r\nb\r\n$1\r\nx\r\n"),
+        ("blmove a b left left 0", "del a\r\nrpush a x\r\n", "$1\r\nx\r\n"),
+        ("blmove b a left left 0", "rpush b x\r\n", "-WRONGTYPE"),
+        ("blpop a 5", "", "*-1\r\n"),
+    ] {
+        for (create, created) in [("set a 1\r\n", "+OK\r\n"), ("sadd a 1\r\n", ":1\r\n")] {
+            let node = node();
+            let mut waiter = blocked_client(&node, command).await;
+            let mut holder = node.connect();
+            holder.assert_replies(create, created).await;
+            sleep(Duration::from_secs(1)).await;
+
+            holder.send(push.as_bytes()).await;
+            waiter.assert_receives(reply, command).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lpos_finds_items() {
     let node = node();
     let mut client = node.connect();
