@@ -10,9 +10,10 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The size of the window. A leader commits this many commands in about 0.1 s. At a round trip of
-/// 70 ms, they are still enough to keep it busy.
-const COMMANDS_MAX: usize = 4_096;
+/// The size of the window. A leader commits this many commands in 0.1 to 0.2 s. The window also
+/// limits pipelines between distant nodes: at a follower 70 ms from the leader, to 58,000 commands
+/// per second.
+const COMMANDS_MAX: usize = 8_192;
 
 /// The commands in flight on all pipelining connections of a node.
 #[derive(Debug, Default)]
