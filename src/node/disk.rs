@@ -1,15 +1,18 @@
-//! Background tasks that monitor free disk space and disk usage.
+//! Background tasks that monitor free disk space, hung syncs and disk usage.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::replicator::RaftReplicator;
+use oarlock_raft::transport::hung_disk::{HUNG_AFTER, HungDiskDetector};
 use oarlock_service::replicator::Replicator;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::disk::reserve::DiskState;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::state_machine::MachineHandle;
+use tokio::time::MissedTickBehavior;
 
 use crate::host::Host;
 
@@ -17,8 +20,8 @@ use crate::host::Host;
 /// election.
 pub(super) const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Interval between two checks of the free space. The node cannot use up the reserve that fast. If
-/// another program fills the disk, the log releases the reserve itself.
+/// Interval between two checks of the disk. The node cannot use up the reserve that fast. If another
+/// program fills the disk, the log releases the reserve itself.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of disk checks between the first and the second transfer attempt. It doubles with each
@@ -45,15 +48,52 @@ pub(super) async fn watch(
         metrics.disk_low(host.is_disk_low());
 
         match disk_state {
-            Ok(DiskState::Low) => backoff.try_transfer(&replicator).await,
+            Ok(DiskState::Low) => backoff.try_transfer(&replicator, "low disk space").await,
             Ok(DiskState::Enough) => backoff = TransferBackoff::default(),
             Err(error) => tracing::warn!(%error, "cannot check the free disk space"),
         }
     }
 }
 
-/// Paces the leadership transfers of a leader whose disk is nearly full. The leader does not know
-/// which voter has free space, so it tries each in turn, with exponential backoff.
+/// Reports a disk that has stopped completing syncs, and tries to transfer leadership. The cluster
+/// would otherwise look healthy, and stop when one follower is restarted.
+pub(super) async fn watch_syncs(
+    hung_disk: Arc<HungDiskDetector>,
+    machine: MachineHandle,
+    replicator: Arc<RaftReplicator>,
+    metrics: Arc<Metrics>,
+) {
+    let mut ticks = tokio::time::interval(DISK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut backoff = TransferBackoff::default();
+    let mut was_hung = false;
+    loop {
+        ticks.tick().await;
+        let is_hung = hung_disk.is_hung();
+        metrics.disk_hung(is_hung);
+        if is_hung && !was_hung {
+            tracing::error!(
+                "the disk of this node is hung: no sync has completed for {} s; check the disk of \
+                 data_dir, and stop no other node meanwhile",
+                HUNG_AFTER.as_secs()
+            );
+        } else if was_hung && !is_hung {
+            tracing::info!("the disk of this node completes syncs again");
+            backoff = TransferBackoff::default();
+        }
+        was_hung = is_hung;
+
+        // If this node has applied an entry that its own disk lacks, a quorum of the others has
+        // synced it. Otherwise their disks are no better, and a transfer would only add an election.
+        let applied = machine.with_position(|_, position| position.last_log_id);
+        if is_hung && applied > hung_disk.last_synced() {
+            backoff.try_transfer(&replicator, "hung disk").await;
+        }
+    }
+}
+
+/// Paces the leadership transfers of a leader whose disk is nearly full or hung. The leader does not
+/// know which voter has free space, so it tries each in turn, with exponential backoff.
 #[derive(Default)]
 struct TransferBackoff {
     attempts: u32,
@@ -63,7 +103,7 @@ struct TransferBackoff {
 
 impl TransferBackoff {
     /// Attempts a transfer if this node is the leader, and the backoff has elapsed.
-    async fn try_transfer(&mut self, replicator: &RaftReplicator) {
+    async fn try_transfer(&mut self, replicator: &RaftReplicator, reason: &str) {
         self.checks_left = self.checks_left.saturating_sub(1);
         let is_leader = replicator.leadership().borrow().serving_here;
         let successors = replicator.successors();
@@ -77,7 +117,7 @@ impl TransferBackoff {
         self.attempts += 1;
 
         // If the transfer times out, an election follows.
-        let transfer = replicator.transfer(Some(successor), "low disk space");
+        let transfer = replicator.transfer(Some(successor), reason);
         let _ = tokio::time::timeout(TRANSFER_DEADLINE, transfer).await;
     }
 }

@@ -15,7 +15,7 @@
 //! - `listeners` serves clients, and stops gracefully. `protocols` mounts the protocols of other
 //!   lock systems, and `local_peers` restricts a plaintext peer listener on loopback.
 //! - `certificates` and `break_glass` reload credentials while the node runs.
-//! - `disk` reacts to low disk space, and `systemd` reports readiness.
+//! - `disk` reacts to a full or hung disk, and `systemd` reports readiness.
 //! - [`http_client`] sends requests to other services, such as the downloads of `issuer_documents`.
 //! - [`restore()`] prepares a data directory from a backup, while the node is stopped.
 

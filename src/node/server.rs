@@ -34,6 +34,7 @@ use oarlock_raft::settings::{self, Timing};
 use oarlock_raft::startup::join::{save_joined, save_joined_when_durable};
 use oarlock_raft::startup::peer_check;
 use oarlock_raft::transport::handlers::Handlers;
+use oarlock_raft::transport::hung_disk::HungDiskDetector;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::raft_peer::LocalRaft;
 use oarlock_raft::transport::wire::PROTOCOL;
@@ -202,7 +203,8 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let id_source = Arc::clone(host);
     let new_id = Box::new(move || id_source.random_u128());
     let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);
-    let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
+    let hung_disk = Arc::new(HungDiskDetector::new(log.observer()));
+    let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), Arc::clone(&hung_disk));
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
     // Peers forward their requests over connections that this node dials.
     tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
@@ -222,6 +224,12 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     // A node that serves Redis clients has to poll the clocks of the voters.
     spawn_service_tasks(&mut tasks, &service, &audit, !config.redis_address.is_empty());
     tasks.spawn(disk::watch(Arc::clone(host), Arc::clone(&replicator), Arc::clone(metrics)));
+    tasks.spawn(disk::watch_syncs(
+        hung_disk,
+        machine.clone(),
+        Arc::clone(&replicator),
+        Arc::clone(metrics),
+    ));
     tasks.spawn(disk::measure(log.clone(), machine.snapshots(), Arc::clone(metrics)));
 
     // Once the identity is marked as joined, a later start rejects an empty log.

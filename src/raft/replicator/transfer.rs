@@ -1,4 +1,4 @@
-//! Leadership transfer: on request, before a shutdown, and when the leader's disk is full.
+//! Leadership transfer: on request, before a shutdown, and when the leader's disk is full or hung.
 
 use std::time::Duration;
 

@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use oarlock_storage::log::LogObserver;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::LogId;
 use tokio::time::Instant;
@@ -10,11 +11,13 @@ use tokio::time::Instant;
 use crate::clock;
 
 /// A disk counts as hung if entries wait for it, and no sync completes for this long.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
+pub const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// Measures for how long entries have waited for the disk without any sync completing.
-#[derive(Default)]
-pub(super) struct HungDiskDetector(Mutex<Option<SyncWait>>);
+pub struct HungDiskDetector {
+    log: LogObserver,
+    current_wait: Mutex<Option<SyncWait>>,
+}
 
 /// The wait for the next sync after the entry `synced`.
 struct SyncWait {
@@ -23,9 +26,19 @@ struct SyncWait {
 }
 
 impl HungDiskDetector {
-    /// Takes a sample of the last submitted and the last synced entry. Call it at each heartbeat.
-    pub(super) fn is_hung(&self, submitted: Option<LogId>, synced: Option<LogId>) -> bool {
-        let mut current_wait = lock(&self.0);
+    pub fn new(log: LogObserver) -> Self {
+        Self { log, current_wait: Mutex::default() }
+    }
+
+    pub fn last_synced(&self) -> Option<LogId> {
+        self.log.durable().last
+    }
+
+    /// Takes a sample of the last submitted and the last synced entry. A wait counts from the first
+    /// sample that sees it, so call this regularly.
+    pub fn is_hung(&self) -> bool {
+        let mut current_wait = lock(&self.current_wait);
+        let (submitted, synced) = (self.log.last_submitted(), self.last_synced());
 
         // An idle disk completes no syncs either, but is not hung.
         if submitted == synced {

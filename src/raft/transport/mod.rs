@@ -42,7 +42,7 @@ mod frame;
 pub mod handlers;
 mod handshake;
 mod heartbeat;
-mod hung_disk;
+pub mod hung_disk;
 mod late_requests;
 pub mod local_node;
 pub mod network;

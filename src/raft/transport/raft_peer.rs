@@ -7,7 +7,6 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::blocking::blocking;
-use oarlock_storage::log::LogObserver;
 use oarlock_storage::snapshot::{SnapshotFile, SnapshotReceiver, Snapshots};
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::{Member, SnapshotMeta, TypeConfig, Vote};
@@ -46,13 +45,16 @@ pub trait RaftPeer: Send + Sync + 'static {
 pub struct LocalRaft {
     raft: RaftHandle,
     snapshots: Arc<Snapshots>,
-    log: LogObserver,
-    hung_disk: HungDiskDetector,
+    hung_disk: Arc<HungDiskDetector>,
 }
 
 impl LocalRaft {
-    pub fn new(raft: RaftHandle, snapshots: Arc<Snapshots>, log: LogObserver) -> Self {
-        Self { raft, snapshots, log, hung_disk: HungDiskDetector::default() }
+    pub fn new(
+        raft: RaftHandle,
+        snapshots: Arc<Snapshots>,
+        hung_disk: Arc<HungDiskDetector>,
+    ) -> Self {
+        Self { raft, snapshots, hung_disk }
     }
 }
 
@@ -95,7 +97,7 @@ impl RaftPeer for LocalRaft {
     }
 
     fn is_disk_hung(&self) -> bool {
-        self.hung_disk.is_hung(self.log.last_submitted(), self.log.durable().last)
+        self.hung_disk.is_hung()
     }
 
     fn receive(&self) -> io::Result<SnapshotReceiver> {

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::test_raft::{CLUSTER, TestRaft, settle};
 use crate::transport::heartbeat;
+use crate::transport::hung_disk::HungDiskDetector;
 use crate::transport::raft_messages::AppendRequest;
 use crate::transport::raft_peer::{LocalRaft, RaftPeer};
 use crate::transport::wire::Request;
@@ -45,7 +46,8 @@ fn append(entries: std::ops::Range<u64>, committed: Option<u64>) -> Request {
 /// Starts node 3, and gives it the first entry.
 async fn follower() -> (TestRaft, LocalRaft) {
     let mut node = TestRaft::start(3).await;
-    let peer = LocalRaft::new(node.raft.clone(), node.machine.snapshots(), node.log.observer());
+    let hung_disk = Arc::new(HungDiskDetector::new(node.log.observer()));
+    let peer = LocalRaft::new(node.raft.clone(), node.machine.snapshots(), hung_disk);
     let first = tokio::spawn(peer.respond(append(0..1, None)));
     node.drive(first).await.expect("the append is answered");
     (node, peer)

@@ -1,0 +1,69 @@
+//! Tests that a node names its hung disk, and that only a leader with healthy followers hands over.
+
+use std::fs;
+
+use tempfile::TempDir;
+
+use crate::monitoring::alerts::slow_disk;
+use crate::support::cluster::{Cluster, STABLE_LEADER, eventually};
+use crate::support::http::send_only;
+
+const LOCK_BODY: &str = r#"{"owner":"me","ttl_ms":600000}"#;
+
+/// A cluster whose disks can hang.
+struct Disks {
+    cluster: Cluster,
+    dirs: Vec<TempDir>,
+}
+
+impl Disks {
+    fn start() -> Self {
+        let dirs: Vec<_> = (0..3).map(|_| TempDir::new().expect("a temp directory")).collect();
+        let mut cluster = Cluster::configured(STABLE_LEADER);
+        cluster.variables = (1..).zip(dirs.iter().map(|dir| slow_disk(dir.path()))).collect();
+        cluster.start_all();
+        Self { cluster, dirs }
+    }
+
+    fn set_sync_ms(&self, id: u64, delay_ms: &str) {
+        let file = self.dirs[id as usize - 1].path().join("sync_ms");
+        fs::write(file, delay_ms).expect("the file is written");
+    }
+
+    fn wait_for_log(&self, id: u64, phrase: &str) {
+        eventually(phrase, || self.cluster.log(id).contains(phrase).then_some(()));
+    }
+}
+
+#[test]
+#[ignore = "slow: a disk counts as hung after 10 s"]
+fn leader_with_hung_disk_hands_over() {
+    let disks = Disks::start();
+    let cluster = &disks.cluster;
+    let leader = cluster.leader(None);
+    disks.set_sync_ms(leader, "1000000000");
+    assert_eq!(cluster.acquire("before", LOCK_BODY).status, 200);
+
+    disks.wait_for_log(leader, "the disk of this node is hung");
+    disks.wait_for_log(leader, "transferring leadership: hung disk");
+    cluster.leader(Some(leader));
+    assert_eq!(cluster.acquire("after", LOCK_BODY).status, 200);
+
+    disks.set_sync_ms(leader, "0");
+    disks.wait_for_log(leader, "completes syncs again");
+    cluster.wait_ready(leader);
+}
+
+#[test]
+#[ignore = "slow: a disk counts as hung after 10 s"]
+fn leader_does_not_hand_over_if_all_disks_hang() {
+    let disks = Disks::start();
+    let cluster = &disks.cluster;
+    let leader = cluster.leader(None);
+    (1..=3).for_each(|id| disks.set_sync_ms(id, "1000000000"));
+    let _request = send_only(cluster.api(leader), "POST", "/v1/locks/a", LOCK_BODY);
+
+    (1..=3).for_each(|id| disks.wait_for_log(id, "the disk of this node is hung"));
+    assert!(!cluster.log(leader).contains("transferring leadership"));
+    (1..=3).for_each(|id| disks.set_sync_ms(id, "0"));
+}
