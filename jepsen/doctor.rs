@@ -8,7 +8,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 /// The checks that judge recent observations, and so could remember a fault for too long.
-const CHECKS: [&str; 5] = ["states", "links", "elections", "pauses", "timeouts"];
+const CHECKS: [&str; 6] = ["disks", "states", "links", "elections", "pauses", "timeouts"];
 
 /// The nodes remember elections and pauses for a minute.
 const DEADLINE: Duration = Duration::from_mins(2);

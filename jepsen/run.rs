@@ -17,7 +17,7 @@ use oarlock_prove::workload::{self, Plan, Workload};
 use tokio::time::Instant;
 
 use crate::cluster::{self, Cluster, ClusterConfig};
-use crate::nemesis::{self, Kind};
+use crate::nemesis::{self, Kind, hung_disk};
 use crate::network::Network;
 use crate::{coverage, doctor, print_progress, wait_for};
 
@@ -286,8 +286,10 @@ impl Rounds {
     ) -> Result<String, String> {
         let (started, before) = (self.started.elapsed(), history.granted());
         self.pause(200, 800).await;
+        let hung_disks_before = hung_disk::count_reports(cluster);
+        let kinds = self.choose();
         let mut active = Vec::new();
-        for kind in self.choose() {
+        for &kind in &kinds {
             let started_at = self.started.elapsed();
             let fault = nemesis::inject(kind, cluster, &mut self.rng).await;
             active
@@ -313,6 +315,10 @@ impl Rounds {
         let healed = history.granted();
         let more = || history.granted() >= healed + GRANTS_PER_ROUND;
         wait_for(&format!("progress after round {number} ({summary})"), more).await?;
+        let has_new_report = hung_disk::count_reports(cluster) > hung_disks_before;
+        if has_new_report && !kinds.iter().any(|kind| kind.can_stall_syncs()) {
+            return Err(in_round("a node has taken its working disk for hung".to_owned()));
+        }
         let took = self.started.elapsed().saturating_sub(started);
         Ok(format!("{summary}; {} grants in {took:.1?}", history.granted() - before))
     }

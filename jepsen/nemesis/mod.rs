@@ -26,6 +26,7 @@ mod cloned_node;
 mod corrupt;
 mod disk_full;
 mod disk_rollback;
+pub(crate) mod hung_disk;
 mod kill;
 mod members;
 mod packet_loss;
@@ -67,6 +68,8 @@ pub(crate) enum Kind {
     OneWay,
     /// One node cannot open connections to the others, or they cannot open connections to it
     Firewall,
+    /// The followers can open connections to the leader only at times; comes as the first fault only
+    FlappingFirewall,
     /// Each node reaches only its neighbours in a ring
     Ring,
     /// A third of the packets between the nodes is lost
@@ -85,6 +88,8 @@ pub(crate) enum Kind {
     SyncFails,
     /// Every sync takes up to 1.5 s
     SlowDisk,
+    /// No sync of the leader completes, until it has handed over; comes as the first fault only
+    HungDisk,
     /// The disk has no room, or less than the reserve
     DiskFull,
     /// A bit of the log of one node flips while the node is down
@@ -178,6 +183,8 @@ impl Kind {
             | Self::Ring
             | Self::Loss
             | Self::SlowLink => FaultTraits::of(Subsystem::Links),
+            Self::FlappingFirewall => FaultTraits::of(Subsystem::Links).first(),
+            Self::HungDisk => FaultTraits::of(Subsystem::Disk).uses_failpoint(None).first(),
             Self::Rebuild => FaultTraits::of(Subsystem::Disk),
             Self::Power => FaultTraits::of(Subsystem::Disk).uses_failpoint(Some("syncs_held")),
             Self::SyncFails => FaultTraits::of(Subsystem::Disk).uses_failpoint(None).late(),
@@ -212,6 +219,11 @@ impl Kind {
             | Subsystem::Wall
             | Subsystem::Membership => self.traits().subsystem != other.traits().subsystem,
         }
+    }
+
+    /// Whether it can keep a sync from completing for so long that the disk counts as hung.
+    pub(crate) fn can_stall_syncs(self) -> bool {
+        matches!(self, Self::HungDisk | Self::Power | Self::DiskFull | Self::Pause)
     }
 
     /// Whether it needs links that can be cut.
@@ -291,6 +303,7 @@ pub(crate) async fn inject(
         Kind::Partition => partition::isolate(cluster, rng).await?,
         Kind::OneWay => partition::one_way(cluster, rng).await?,
         Kind::Firewall => partition::firewall(cluster, rng).await?,
+        Kind::FlappingFirewall => partition::flapping_firewall(cluster).await?,
         Kind::Ring => partition::ring(cluster).await?,
         Kind::Loss => packet_loss::inject(cluster)?,
         Kind::SlowLink => slow_link::inject(cluster, rng).await?,
@@ -304,6 +317,7 @@ pub(crate) async fn inject(
         }
         Kind::SyncFails => sync_fails::inject(cluster, rng).await?,
         Kind::SlowDisk => slow_disk::inject(cluster, rng).await?,
+        Kind::HungDisk => hung_disk::inject(cluster).await?,
         Kind::DiskFull => {
             let (what, targets, logged) = disk_full::inject(cluster, rng).await?;
             undo = UndoState::Logged(logged);
@@ -337,14 +351,17 @@ pub(crate) async fn inject(
             (what, Vec::new())
         }
     };
-    let has_hit = match (kind, &undo) {
-        (Kind::Power, UndoState::LostBytes(0)) => false,
-        (Kind::Kill | Kind::Pause | Kind::Restart | Kind::Power, _) => {
-            targets.iter().any(|&node| ran[node])
-        }
-        _ => true,
-    };
+    let has_hit = has_hit(kind, &undo, targets.iter().any(|&node| ran[node]));
     Ok(ActiveFault { kind, what, targets, undo, before, has_hit, started })
+}
+
+/// Whether a fault has found something to affect.
+fn has_hit(kind: Kind, undo: &UndoState, was_any_target_running: bool) -> bool {
+    match (kind, undo) {
+        (Kind::Power, UndoState::LostBytes(0)) => false,
+        (Kind::Kill | Kind::Pause | Kind::Restart | Kind::Power, _) => was_any_target_running,
+        _ => true,
+    }
 }
 
 /// Reads an evidence counter from every machine.
@@ -379,6 +396,7 @@ pub(crate) async fn heal(
             Kind::Partition
             | Kind::OneWay
             | Kind::Firewall
+            | Kind::FlappingFirewall
             | Kind::Ring
             | Kind::Loss
             | Kind::SlowLink,
@@ -391,7 +409,7 @@ pub(crate) async fn heal(
             }
         },
         (Kind::SyncFails, _) => sync_fails::heal(cluster, targets).await,
-        (Kind::SlowDisk, _) => {
+        (Kind::SlowDisk | Kind::HungDisk, _) => {
             clear_failpoint(slow_disk::FAILPOINT, active.kind, cluster, targets, before).await
         }
         (Kind::DiskFull, UndoState::Logged(logged)) => {

@@ -11,6 +11,12 @@ use crate::cluster::Cluster;
 /// Maximum number of links to try: a few times the number of links between three nodes.
 const LINKS_TRIED_MAX: usize = 10;
 
+/// The rhythm of a flapping firewall. A block outlasts the timeout of a connection, and the gap lets
+/// the follower open another.
+const FLAPS: u32 = 4;
+const BLOCKED_FOR: Duration = Duration::from_millis(3_500);
+const OPEN_FOR: Duration = Duration::from_secs(1);
+
 /// Cuts some nodes off from all others in both directions.
 pub(super) async fn isolate(
     cluster: &Cluster,
@@ -64,6 +70,40 @@ pub(super) async fn firewall(
     }
     let how = if is_outbound { "opens" } else { "accepts" };
     Ok((format!("{role} {how} no connection"), targets))
+}
+
+/// Blocks the connections that the followers open to the leader, and lifts the block again and again.
+/// The connections that the leader has opened always work, so all nodes must stay ready.
+pub(super) async fn flapping_firewall(cluster: &Cluster) -> Result<(String, Vec<usize>), String> {
+    let leader = cluster.leader_if_known().await.ok_or("no node leads")?;
+    let followers: Vec<usize> = cluster.members().into_iter().filter(|&it| it != leader).collect();
+    let block = || followers.iter().try_for_each(|&it| cluster.links().block_dials(it, leader));
+
+    // A busy host can make a node unready at times, so only the last blocks count, and one suffices.
+    let mut was_ready = false;
+    for flap in 0..FLAPS {
+        block()?;
+        tokio::time::sleep(BLOCKED_FOR).await;
+        was_ready |= flap >= FLAPS / 2 && are_ready(cluster, &followers).await;
+        cluster.links().heal()?;
+        tokio::time::sleep(OPEN_FOR).await;
+    }
+    if !was_ready {
+        return Err("the followers were unready, although the leader could reach them".to_owned());
+    }
+
+    block()?;
+    tokio::time::sleep(BLOCKED_FOR).await;
+    Ok(("leader accepts connections only at times".to_owned(), vec![leader]))
+}
+
+async fn are_ready(cluster: &Cluster, nodes: &[usize]) -> bool {
+    for &node in nodes {
+        if !cluster.client(node).cluster().await.is_ok_and(|status| status.ready) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Cuts one link of the leader.
