@@ -104,8 +104,7 @@ spec:
           # A node reserves connections for /livez and /readyz, so clients cannot starve the probes.
           # The `tls` component sets `scheme: HTTPS` on each probe.
           #
-          # The API responds once the node belongs to a cluster. On the first start, that includes
-          # waiting for the other initial members.
+          # After a restart, the API responds once the node has loaded its state.
           startupProbe:
             httpGet:
               path: /livez

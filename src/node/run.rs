@@ -5,21 +5,25 @@
 //! those connections in the middle of their requests. A refused connection is harmless, because the
 //! load balancer retries it at another node. A restarted node that serves clients with only one
 //! address therefore listens only when it is ready.
+//!
+//! At its first start, a node listens at once, and tells its clients what it is waiting for.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
+use oarlock_protocols::net::listener::Acceptor;
+use oarlock_protocols::net::starting::{self, RespondFn};
+use oarlock_protocols::{http, redis};
 use oarlock_service::Service;
-use oarlock_storage::identity::Identity;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::NodeError;
-use crate::host::{ClientListeners, Host};
+use crate::host::ClientListeners;
 use crate::listeners::{Backend, serve_clients};
 use crate::server::{Node, NodeParts, StartParams};
 use crate::startup::FirstStart;
+use crate::store;
 
 /// Time after which a node listens although it is not ready, so that operators can query it.
 /// `cluster/haproxy.cfg` has marked it down after 3 s.
@@ -51,18 +55,29 @@ async fn start_and_serve(
 ) -> Result<(), NodeError> {
     let StartParams { config, host, metrics, traces, stop } = params.clone();
 
-    // `ready` and `serving` are one-time signals: cancelling one announces that state. A stop also
-    // ends the wait for readiness.
+    // These are one-time signals: cancelling one announces that state. A stop also ends the waits
+    // for the first two.
+    let started = stop.child_token();
     let ready = stop.child_token();
     let serving = CancellationToken::new();
-    let listen_task = spawn_listening(&params, &ready)?;
-    let listening =
-        async move { listen_task.await.map_err(|error| NodeError::Failed(error.to_string()))? };
 
-    let Some(mut node) = Node::start(params, first_start).await? else {
+    let notice = (!is_restart(&params)).then(|| StartingNotice {
+        reason: first_start.wait_reason(&*host),
+        started: started.clone(),
+    });
+    let listening = spawn_listening(&params, notice.as_ref(), &ready)?;
+    let admin = host.admin_listener().map(|listener| match &notice {
+        Some(notice) => notice.spawn(listener, http::respond_while_starting),
+        None => Box::pin(std::future::ready(Ok(listener))),
+    });
+
+    let start_result = Node::start(params, first_start).await;
+    started.cancel();
+    let Some(mut node) = start_result? else {
         // The node was stopped, possibly because its sockets could not listen.
         return listening.await.map(drop);
     };
+    let admin = OptionFuture::from(admin).await.transpose()?;
     let NodeParts { service, replicator, .. } = node.parts.clone();
     node.tasks.spawn(signal_when_ready(Arc::clone(&service), ready));
     // The callback can wait for `serving`, for example to notify systemd.
@@ -91,28 +106,60 @@ async fn start_and_serve(
         traces: &traces,
         wall_clock: host.wall_clock(),
     };
-    let admin = host.admin_listener();
     node.serve(Box::pin(serve_clients(listeners, admin, &config, backend, &stop))).await?;
     listen_result
 }
 
-/// Listens now or when the node is `ready`. A task waits, because the startup can take long.
+/// The response of a node at its first start, until it has started.
+struct StartingNotice {
+    reason: &'static str,
+    started: CancellationToken,
+}
+
+impl StartingNotice {
+    /// Responds on a listener, and returns it when the node has started.
+    fn spawn(&self, listener: Box<dyn Acceptor>, respond: RespondFn) -> Task<Box<dyn Acceptor>> {
+        let started = Box::pin(self.started.clone().cancelled_owned());
+        let responding = starting::respond_until(listener, respond, self.reason, started);
+        spawn(async move { Ok(responding.await) })
+    }
+}
+
+/// The result of work that proceeds while the node starts, also if nobody awaits it yet.
+type Task<T> = BoxFuture<'static, Result<T, NodeError>>;
+
+fn spawn<T: Send + 'static>(
+    work: impl Future<Output = Result<T, NodeError>> + Send + 'static,
+) -> Task<T> {
+    let task = tokio::spawn(work);
+    Box::pin(async move { task.await.map_err(|error| NodeError::Failed(error.to_string()))? })
+}
+
+/// Listens now or when the node is `ready`. `notice` is `None` after a restart.
 fn spawn_listening(
     params: &StartParams,
+    notice: Option<&StartingNotice>,
     ready: &CancellationToken,
-) -> Result<JoinHandle<Result<ClientListeners, NodeError>>, NodeError> {
+) -> Result<Task<ClientListeners>, NodeError> {
     let StartParams { config, host, stop, .. } = params;
     let needs_load_balancer = !config.redis_address.is_empty() || !config.surfaces.is_empty();
-    if needs_load_balancer && is_restart(&**host) {
+    if needs_load_balancer && notice.is_none() {
         let host = Arc::clone(host);
         let listen = move || host.listen_to_clients();
-        return Ok(tokio::spawn(listen_when(listen, ready.clone(), stop.clone())));
+        return Ok(spawn(listen_when(listen, ready.clone(), stop.clone())));
     }
 
     // A wrong address must fail a first start before the node bootstraps or joins a cluster.
     let listeners = host.listen_to_clients()?;
     ready.cancel();
-    Ok(tokio::spawn(std::future::ready(Ok(listeners))))
+    let Some(notice) = notice else { return Ok(Box::pin(std::future::ready(Ok(listeners)))) };
+
+    let api = notice.spawn(listeners.api, http::respond_while_starting);
+    let redis = listeners.redis.map(|redis| notice.spawn(redis, redis::respond_while_starting));
+    Ok(Box::pin(async move {
+        let redis = OptionFuture::from(redis).await.transpose()?;
+        Ok(ClientListeners { api: api.await?, redis })
+    }))
 }
 
 /// Listens when `ready` is cancelled, or after [`LISTEN_DEADLINE`]. A failure cancels `stop`.
@@ -127,11 +174,11 @@ async fn listen_when<T>(
     listen().inspect_err(|_| stop.cancel())
 }
 
-/// Whether the node has run before, so that a load balancer may still consider it healthy. The
-/// startup reports an unreadable data directory.
-fn is_restart(host: &dyn Host) -> bool {
-    let identity = host.open_data_directory().and_then(|root| Identity::load(&*root));
-    matches!(identity, Ok(Some(_)))
+/// Whether the node has been a member before, so that a load balancer may still consider it healthy.
+/// The startup reports an unreadable data directory.
+fn is_restart(params: &StartParams) -> bool {
+    let Ok(root) = params.host.open_data_directory() else { return false };
+    matches!(store::identity(&params.config, &*root), Ok(Some(_)))
 }
 
 async fn signal_when_ready(service: Arc<Service>, ready: CancellationToken) {

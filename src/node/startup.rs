@@ -55,6 +55,23 @@ impl FirstStart {
         }
     }
 
+    /// Returns what a node without an identity waits for. Any client may see it, so the IDs and
+    /// addresses of the other nodes are left to the log.
+    pub(super) fn wait_reason(&self, host: &dyn Host) -> &'static str {
+        let has_joined = false;
+        // The start of the node reports an error.
+        if host.has_restored_state(has_joined).unwrap_or(false) {
+            "this node is waiting to restore the cluster: all initial members must be running and \
+             reachable; see the node's log"
+        } else if self.join_token.is_some() {
+            "this node is waiting to join the cluster: it must reach a member, and that member a \
+             leader; see the node's log"
+        } else {
+            "this node is waiting to bootstrap the cluster: all initial members must be running and \
+             reachable; see the node's log"
+        }
+    }
+
     /// Returns this node's identity, after joining or bootstrapping a cluster if necessary.
     pub(super) async fn join_or_bootstrap(
         self,

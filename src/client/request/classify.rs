@@ -89,7 +89,7 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
 
 /// Whether the body of an error response says that the node waits to bootstrap, join or restore.
 pub(crate) fn is_starting(body: &[u8]) -> bool {
-    serde_json::from_slice::<serde_json::Value>(body).is_ok_and(|fields| fields["starting"] == true)
+    serde_json::from_slice::<ProblemExtensions>(body).is_ok_and(|extensions| extensions.starting)
 }
 
 /// Whether the nodes rejected the client's access token or certificate.

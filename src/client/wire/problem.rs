@@ -131,6 +131,10 @@ pub struct ProblemExtensions {
     /// Absent for all other limits, because waiting does not lift them. Older nodes omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
+    /// For `not-ready`: the node waits to bootstrap, join or restore a cluster, and serves no
+    /// request until then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starting: bool,
 }
 
 impl ProblemExtensions {

@@ -49,6 +49,7 @@ mod request;
 mod route;
 mod routes;
 mod service_calls;
+mod starting;
 mod ui;
 mod wire;
 
@@ -58,3 +59,4 @@ mod tests;
 pub use app::{App, RenderMetricsFn};
 pub use mounts::MountedProtocols;
 pub use routes::Api;
+pub use starting::respond_while_starting;

@@ -94,90 +94,112 @@ pub fn serve(
     Box::pin(accept_connections(acceptor, protocol, limits, stop))
 }
 
-/// Serves each connection in its own task until `stop` completes, and then gives the open ones
-/// `limits.stop_grace` to finish. A periodic sweep closes the idle connections whose credential has
-/// ended, or that exceed a quota.
 async fn accept_connections(
     mut acceptor: Box<dyn Acceptor>,
     protocol: Arc<dyn Protocol>,
     limits: Limits,
-    mut stop: BoxFuture<'_, ()>,
+    stop: BoxFuture<'_, ()>,
 ) {
-    let (stopping, _) = watch::channel(false);
-    let mut tasks = JoinSet::new();
-    // The listener may have queued connections throughout the startup.
-    let backlog = ArrivalTracker::new(protocol.pauses(), Checkpoint::default());
-    let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
-    sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut connections = Connections::new(protocol, limits.connections);
+    connections.accept_until(&mut *acceptor, stop).await;
 
-    // Accepting comes last, so that a flood of connections cannot starve the other branches.
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = &mut stop => break,
-            // The set retains a finished task until it is joined.
-            Some(_finished) = tasks.join_next(), if !tasks.is_empty() => continue,
-            _ = sweeps.tick() => {
-                limits.connections.sweep(|caller| protocol.is_valid(caller));
-                continue;
-            }
-            accepted = poll_fn(|context| backlog.poll(context, |it| acceptor.poll_accept(it))) => {
-                accepted
-            }
-        };
-        match accepted {
-            Ok(accepted) => {
-                spawn_connection(&mut tasks, accepted, &backlog, &protocol, &limits, &stopping);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
+    // The clients in the backlog are already connected, and would not retry at another node.
+    for accepted in acceptor.close() {
+        connections.spawn(accepted);
+    }
+    connections.close(limits.stop_grace).await;
+}
+
+/// The connections of one listener, each in its own task.
+pub(super) struct Connections {
+    protocol: Arc<dyn Protocol>,
+    limit: ConnectionLimit,
+    backlog: ArrivalTracker,
+    stopping: watch::Sender<bool>,
+    tasks: JoinSet<()>,
+}
+
+impl Connections {
+    pub(super) fn new(protocol: Arc<dyn Protocol>, limit: ConnectionLimit) -> Self {
+        // The listener may have queued connections throughout the startup.
+        let backlog = ArrivalTracker::new(protocol.pauses(), Checkpoint::default());
+        let stopping = watch::Sender::new(false);
+        Self { protocol, limit, backlog, stopping, tasks: JoinSet::new() }
+    }
+
+    /// Accepts connections until `stop` completes. A periodic sweep closes the idle connections
+    /// whose credential has ended, or that exceed a quota.
+    pub(super) async fn accept_until(
+        &mut self,
+        acceptor: &mut dyn Acceptor,
+        mut stop: BoxFuture<'_, ()>,
+    ) {
+        let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
+        sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        // Accepting comes last, so that a flood of connections cannot starve the other branches.
+        loop {
+            let accepting =
+                poll_fn(|context| self.backlog.poll(context, |it| acceptor.poll_accept(it)));
+            let accepted = tokio::select! {
+                biased;
+                () = &mut stop => return,
+                // The set retains a finished task until it is joined.
+                Some(_finished) = self.tasks.join_next(), if !self.tasks.is_empty() => continue,
+                _ = sweeps.tick() => {
+                    self.limit.sweep(|caller| self.protocol.is_valid(caller));
+                    continue;
+                }
+                accepted = accepting => accepted,
+            };
+            match accepted {
+                Ok(accepted) => self.spawn(accepted),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                }
             }
         }
     }
 
-    // The clients in the backlog are already connected, and would not retry at another node.
-    for accepted in acceptor.close() {
-        spawn_connection(&mut tasks, accepted, &backlog, &protocol, &limits, &stopping);
+    /// Adds a connection to the node's table, and starts the task that serves it.
+    fn spawn(&mut self, accepted: Box<dyn NewConnection>) {
+        let address = accepted.address();
+        // The task owns the guard, which removes the connection's slot from the table when dropped.
+        let guard = self.limit.accept(address.ip());
+        let slot = guard.0.clone();
+        let peer = Peer {
+            address: canonical(address),
+            local_address: accepted.local_address().map(canonical),
+            certificate: None,
+            slot: slot.clone(),
+            write_timeout: WriteTimeoutMode::default(),
+            connected_after: self.backlog.empty_at(),
+        };
+
+        // The table aborts the task if the connection is over the limit and too slow to close.
+        let protocol = Arc::clone(&self.protocol);
+        let serving = connection(accepted, protocol, peer, self.stopping.subscribe(), guard);
+        slot.set_task(self.tasks.spawn(serving));
     }
 
-    // Ask every connection to finish its current response and close.
-    stopping.send_replace(true);
-    let all_finished = async { while tasks.join_next().await.is_some() {} };
-    if tokio::time::timeout(limits.stop_grace, all_finished).await.is_err() {
-        tracing::warn!(
-            open = tasks.len(),
-            "closing connections that are still open after the shutdown grace period"
-        );
+    /// Asks every connection to finish its current response, and closes it after at most `grace`.
+    async fn close(mut self, grace: Duration) {
+        self.stopping.send_replace(true);
+        let all_finished = async { while self.tasks.join_next().await.is_some() {} };
+        if tokio::time::timeout(grace, all_finished).await.is_err() {
+            tracing::warn!(
+                open = self.tasks.len(),
+                "closing connections that are still open after the shutdown grace period"
+            );
+        }
+        self.tasks.shutdown().await;
     }
-    tasks.shutdown().await;
-}
 
-/// Adds a connection to the node's table, and starts the task that serves it.
-fn spawn_connection(
-    tasks: &mut JoinSet<()>,
-    accepted: Box<dyn NewConnection>,
-    backlog: &ArrivalTracker,
-    protocol: &Arc<dyn Protocol>,
-    limits: &Limits,
-    stopping: &watch::Sender<bool>,
-) {
-    let address = accepted.address();
-    // The task owns the guard, which removes the connection's slot from the table when dropped.
-    let guard = limits.connections.accept(address.ip());
-    let slot = guard.0.clone();
-    let peer = Peer {
-        address: canonical(address),
-        local_address: accepted.local_address().map(canonical),
-        certificate: None,
-        slot: slot.clone(),
-        write_timeout: WriteTimeoutMode::default(),
-        connected_after: backlog.empty_at(),
-    };
-
-    // The table aborts the task if the connection is over the limit and too slow to close.
-    let serving = connection(accepted, Arc::clone(protocol), peer, stopping.subscribe(), guard);
-    slot.set_task(tasks.spawn(serving));
+    /// Lets the connections continue, for a protocol that ends them by itself.
+    pub(super) fn detach(mut self) {
+        self.tasks.detach_all();
+    }
 }
 
 /// Converts `[::ffff:10.0.0.1]`, which a listener on `[::]` reports for an IPv4 connection, to

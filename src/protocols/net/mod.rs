@@ -47,6 +47,7 @@ pub(crate) mod names;
 pub(crate) mod owner;
 pub mod protocol;
 pub mod slow_reader;
+pub mod starting;
 pub mod tcp;
 #[cfg(test)]
 pub(crate) mod test_clients;

@@ -352,7 +352,7 @@ async fn shut_down(mut stream: WatchedStream, drain_timeout: Duration) {
 }
 
 /// Sends an error to a client that is not served, and closes its connection.
-async fn reject<S: AsyncWrite + Unpin>(mut stream: S, message: &str) {
+pub(super) async fn reject<S: AsyncWrite + Unpin>(mut stream: S, message: &str) {
     let mut out = Vec::new();
     Reply::error(message).write(RespVersion::Resp2, &mut out);
     let sending = async {

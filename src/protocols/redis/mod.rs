@@ -53,11 +53,13 @@ mod read_ahead;
 mod reply;
 mod script;
 mod session;
+mod starting;
 mod structures;
 
 #[cfg(test)]
 mod tests;
 
 pub use connection::Redis;
+pub use starting::respond_while_starting;
 #[cfg(test)]
 pub(crate) use {dispatch::connection_commands::UNPLANNED_COMMANDS, plans::table::key_commands};

@@ -5,6 +5,8 @@ mod clocks;
 mod disk_loss;
 mod failover;
 mod feature_level;
+mod first_start;
+mod hung_disks;
 mod kills;
 mod known_defects;
 mod members;

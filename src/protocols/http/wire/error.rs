@@ -165,6 +165,12 @@ impl ApiError {
         self
     }
 
+    /// Reports that the node is not ready because it belongs to no running cluster yet.
+    pub(crate) fn while_starting(mut self) -> Self {
+        self.0.problem.extensions.starting = true;
+        self
+    }
+
     /// Adds the cluster's feature level, if this type of error has that field.
     pub(crate) fn with_feature_level(mut self, service: &Service) -> Self {
         if self.0.problem.needs_feature_level() {

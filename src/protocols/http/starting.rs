@@ -1,0 +1,42 @@
+//! The API of a node that is [starting](crate::net::starting): it is alive, and serves nothing else.
+
+use std::convert::Infallible;
+
+use axum::http::Request;
+use axum::response::{IntoResponse as _, Response};
+use futures_util::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+
+use super::handlers::node;
+use super::wire::problems;
+use crate::net::protocol::ClientStream;
+
+/// Responds to `/livez` as usual, and to any other request with 503 and `reason`. Only the latter
+/// closes the connection, because clients send `/livez` before a write that they cannot repeat.
+pub fn respond_while_starting(
+    stream: ClientStream,
+    reason: &'static str,
+) -> BoxFuture<'static, ()> {
+    let service = service_fn(move |request| respond(request, reason));
+    let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+    Box::pin(async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "HTTP connection failed");
+        }
+    })
+}
+
+async fn respond(request: Request<Incoming>, reason: &'static str) -> Result<Response, Infallible> {
+    if request.uri().path() == "/livez" {
+        return Ok(node::live().into_response());
+    }
+
+    // A close with unread input would reset the connection, and the client could miss the response.
+    let mut body = request.into_body();
+    while let Some(Ok(_discarded)) = body.frame().await {}
+    Ok(problems::NOT_READY.error(reason).while_starting().and_close().into_response())
+}
