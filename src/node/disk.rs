@@ -48,7 +48,7 @@ pub(super) async fn watch(
         metrics.disk_low(host.is_disk_low());
 
         match disk_state {
-            Ok(DiskState::Low) => backoff.try_transfer(&replicator, "low disk space").await,
+            Ok(DiskState::Low) => backoff.try_transfer(&replicator).await,
             Ok(DiskState::Enough) => backoff = TransferBackoff::default(),
             Err(error) => tracing::warn!(%error, "cannot check the free disk space"),
         }
@@ -65,7 +65,6 @@ pub(super) async fn watch_syncs(
 ) {
     let mut ticks = tokio::time::interval(DISK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut backoff = TransferBackoff::default();
     let mut was_hung = false;
     loop {
         ticks.tick().await;
@@ -79,21 +78,26 @@ pub(super) async fn watch_syncs(
             );
         } else if was_hung && !is_hung {
             tracing::info!("the disk of this node completes syncs again");
-            backoff = TransferBackoff::default();
         }
         was_hung = is_hung;
 
         // If this node has applied an entry that its own disk lacks, a quorum of the others has
         // synced it. Otherwise their disks are no better, and a transfer would only add an election.
         let applied = machine.with_position(|_, position| position.last_log_id);
-        if is_hung && applied > hung_disk.last_synced() {
-            backoff.try_transfer(&replicator, "hung disk").await;
+        let is_leader = replicator.leadership().borrow().serving_here;
+        if !is_hung || !is_leader || applied <= hung_disk.last_synced() {
+            continue;
+        }
+
+        // This node cannot sync a vote, so it could neither elect a successor nor lead again.
+        if let Some(successor) = replicator.independent_successor().await {
+            let _ = replicator.transfer(Some(successor), "hung disk").await;
         }
     }
 }
 
-/// Paces the leadership transfers of a leader whose disk is nearly full or hung. The leader does not
-/// know which voter has free space, so it tries each in turn, with exponential backoff.
+/// Paces the leadership transfers of a leader whose disk is nearly full. The leader does not know
+/// which voter has free space, so it tries each in turn, with exponential backoff.
 #[derive(Default)]
 struct TransferBackoff {
     attempts: u32,
@@ -103,7 +107,7 @@ struct TransferBackoff {
 
 impl TransferBackoff {
     /// Attempts a transfer if this node is the leader, and the backoff has elapsed.
-    async fn try_transfer(&mut self, replicator: &RaftReplicator, reason: &str) {
+    async fn try_transfer(&mut self, replicator: &RaftReplicator) {
         self.checks_left = self.checks_left.saturating_sub(1);
         let is_leader = replicator.leadership().borrow().serving_here;
         let successors = replicator.successors();
@@ -117,7 +121,7 @@ impl TransferBackoff {
         self.attempts += 1;
 
         // If the transfer times out, an election follows.
-        let transfer = replicator.transfer(Some(successor), reason);
+        let transfer = replicator.transfer(Some(successor), "low disk space");
         let _ = tokio::time::timeout(TRANSFER_DEADLINE, transfer).await;
     }
 }

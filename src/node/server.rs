@@ -165,6 +165,8 @@ async fn become_member(
 
     // A bootstrap needs the peer listener before Raft exists. The handlers are registered later.
     let handlers = Arc::new(Handlers::default());
+    let own_peers = Arc::clone(&peers);
+    let _ = handlers.contacts.set(Box::new(move || own_peers.connected()));
     let mut tasks = JoinSet::new();
     tasks.spawn(host.listen_to_peers(Arc::clone(&local), Arc::clone(&handlers)));
 
@@ -197,13 +199,13 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     // The reserve is disk space that the node sets aside, and frees when the disk is nearly full.
     host.allocate_reserve().map_err(context("allocate the disk reserve"))?;
 
-    let replicator = replicator(params, &raft, log, &machine, &peers);
+    let hung_disk = Arc::new(HungDiskDetector::new(log.observer()));
+    let replicator = replicator(params, &raft, log, &machine, &peers, &hung_disk);
     let options =
         Options { auth_required: config.auth_required, cpu: host.cpu(), ..Options::default() };
     let id_source = Arc::clone(host);
     let new_id = Box::new(move || id_source.random_u128());
     let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);
-    let hung_disk = Arc::new(HungDiskDetector::new(log.observer()));
     let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), Arc::clone(&hung_disk));
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
     // Peers forward their requests over connections that this node dials.
@@ -366,6 +368,7 @@ fn replicator(
     log: &LogStore,
     machine: &MachineHandle,
     peers: &Arc<Peers>,
+    hung_disk: &Arc<HungDiskDetector>,
 ) -> Arc<RaftReplicator> {
     let config = &params.config;
     let metrics = Arc::clone(&params.metrics);
@@ -380,6 +383,7 @@ fn replicator(
         election_timeout_min: Duration::from_millis(config.election_timeout_min_ms),
         election_timeout_max: Duration::from_millis(config.election_timeout_max_ms),
         disk_is_low: Box::new(move || host.is_disk_low()),
+        hung_disk: Arc::clone(hung_disk),
         wall_ms: params.host.wall_clock(),
         observe_commit: Box::new(move |took, commands| metrics.commit(took, commands)),
     })

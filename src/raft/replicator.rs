@@ -75,6 +75,7 @@ pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
 use crate::clock::{self, LeaseClock};
 use crate::transport::feature_levels::LEVEL_OF_INCUMBENTS;
+use crate::transport::hung_disk::HungDiskDetector;
 use crate::transport::{Beacon, Peers};
 
 /// Interval between snapshot requests for a backup. openraft may be building another snapshot.
@@ -94,6 +95,7 @@ pub struct ReplicatorParams {
     pub election_timeout_max: Duration,
     /// Returns whether this node's disk is full except for its reserve.
     pub disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
+    pub hung_disk: Arc<HungDiskDetector>,
     /// Returns the wall-clock time in Unix milliseconds, for display and for scheduled freezes.
     pub wall_ms: fn() -> u64,
     /// Receives the commit latency and the number of commands of each entry.
@@ -130,6 +132,7 @@ pub struct RaftReplicator {
     /// Duration of the latest sync of this node's vote, up to `slow_votes::DISK_WAIT_MAX`.
     vote_sync_time: Mutex<Duration>,
     disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
+    hung_disk: Arc<HungDiskDetector>,
     wall_ms: fn() -> u64,
 }
 
@@ -185,6 +188,7 @@ impl RaftReplicator {
             election_blocks: Mutex::default(),
             vote_sync_time: Mutex::default(),
             disk_is_low: params.disk_is_low,
+            hung_disk: params.hung_disk,
         };
 
         // The transport needs the removed members and the recorded incarnations (process runs)
@@ -199,7 +203,17 @@ impl RaftReplicator {
 
     /// Records a status message from the leader, which bounds the age of this node's state.
     pub fn receive_beacon(&self, beacon: Beacon) {
+        let (sender, term) = (beacon.leader_id, beacon.term);
         lock(&self.staleness_tracker).receive_beacon(beacon, clock::now());
+
+        // Raft reports no new leader until this node's vote is synced, which a hung disk prevents.
+        // Forwarding needs no disk, so it goes by the beacon meanwhile.
+        if *self.is_saving_vote.borrow() {
+            self.leadership.send_if_modified(|known| {
+                let is_news = !known.serving_here && term >= known.term;
+                is_news && known.leader_id.replace(sender) != Some(sender)
+            });
+        }
     }
 
     /// Returns the latest lease time that this node has seen, which approximates the cluster's age.
@@ -729,6 +743,7 @@ impl Replicator for RaftReplicator {
         RaftDiagnostics {
             links: others.map(|member| self.peers.link_to(member.id)).collect(),
             recent_elections: self.elections.count(clock::timer_now()),
+            is_disk_hung: self.hung_disk.is_hung(),
             election_timeout_min: self.election_timeout_min,
             election_timeout_max: self.leader_lease,
         }

@@ -17,6 +17,7 @@ pub struct RaftDiagnostics {
     pub links: Vec<Link>,
     /// The changes of the leader in the last minute, without transfers.
     pub recent_elections: u64,
+    pub is_disk_hung: bool,
     pub election_timeout_min: Duration,
     pub election_timeout_max: Duration,
 }

@@ -64,6 +64,9 @@ pub struct Diagnostics {
     pub recent_elections: u64,
     /// How often its process did not run for 250 ms or more in the last minute.
     pub recent_pauses: u64,
+    /// Whether its log has completed no sync for 10 s although entries wait. Older nodes omit it.
+    #[serde(default)]
+    pub disk_hung: bool,
     /// Its setting of this name.
     pub election_timeout_min_ms: u64,
     /// Its setting of this name.

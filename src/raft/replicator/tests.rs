@@ -104,6 +104,7 @@ impl Node {
         let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
         let log_bytes = log.bytes();
         let is_saving_vote = log.is_saving_vote();
+        let hung_disk = Arc::new(HungDiskDetector::new(log.observer()));
         let raft =
             settings::build(1, 7, timing, 1_000, network, log, state).await.expect("Raft starts");
         let replicator = RaftReplicator::new(ReplicatorParams {
@@ -115,6 +116,7 @@ impl Node {
             election_timeout_min: Duration::from_millis(timing.election_timeout_min_ms),
             election_timeout_max: Duration::from_millis(timing.election_timeout_max_ms),
             disk_is_low: Box::new(|| false),
+            hung_disk,
             wall_ms: clock::wall_ms,
             observe_commit: Box::new(|_, _| {}),
         });

@@ -32,6 +32,20 @@ impl RaftReplicator {
         candidates.iter().map(|member| member.id).collect()
     }
 
+    /// Returns a successor that can be elected without the vote of this node, if there is one.
+    pub async fn independent_successor(&self) -> Option<NodeId> {
+        let successors = self.successors();
+        let quorum = self.voter_ids().len() / 2 + 1;
+        for &candidate in &successors {
+            let Ok(contacts) = self.peers.contacts_of(candidate).await else { continue };
+            let votes = successors.iter().filter(|id| **id == candidate || contacts.contains(id));
+            if votes.count() >= quorum {
+                return Some(candidate);
+            }
+        }
+        None
+    }
+
     /// Transfers leadership to `to`, or else to the voter with the least lag, and waits for the new
     /// leader. `reason` is logged.
     pub async fn transfer(

@@ -35,6 +35,8 @@ pub struct Handlers {
     pub late_request: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Receives beacons. Must not block.
     pub beacon: OnceLock<Box<dyn Fn(Beacon) + Send + Sync>>,
+    /// Returns the members to which this node can connect.
+    pub contacts: OnceLock<Box<dyn Fn() -> Vec<NodeId> + Send + Sync>>,
     /// Forwards a join request to the leader.
     pub join: OnceLock<JoinHandler>,
     /// Accepts or rejects an identity that is offered during bootstrap.

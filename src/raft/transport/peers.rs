@@ -295,7 +295,7 @@ impl Peers {
     }
 
     /// Returns the peers to which this node has a control connection.
-    pub(crate) fn connected(&self) -> Vec<NodeId> {
+    pub fn connected(&self) -> Vec<NodeId> {
         let channels = lock(&self.channels);
         channels.iter().filter(|(_, peer)| peer.control.is_connected()).map(|(id, _)| *id).collect()
     }
@@ -319,6 +319,14 @@ impl Peers {
     pub async fn probe(&self, id: NodeId) -> io::Result<ProbeReply> {
         match self.request(id, &Request::Probe, BOOTSTRAP_DEADLINE).await? {
             Response::Probe(reply) => Ok(reply),
+            other => Err(other.unexpected()),
+        }
+    }
+
+    /// Asks a peer for the result of its own [`Self::connected`].
+    pub(crate) async fn contacts_of(&self, id: NodeId) -> io::Result<Vec<NodeId>> {
+        match self.request(id, &Request::Contacts, BOOTSTRAP_DEADLINE).await? {
+            Response::Contacts(contacts) => Ok(contacts),
             other => Err(other.unexpected()),
         }
     }

@@ -389,6 +389,9 @@ impl PeerSession {
     async fn handle(&self, request: Request) -> Response {
         match (self.purpose, request) {
             (Purpose::Bootstrap, Request::Probe) => Response::Probe(self.local.probe()),
+            (Purpose::Bootstrap, Request::Contacts) => {
+                Response::Contacts(self.handlers.contacts.get().map_or(Vec::new(), |list| list()))
+            }
             (Purpose::Bootstrap, Request::Bootstrap(offer)) => {
                 Response::Bootstrap(self.bootstrap(offer).await)
             }

@@ -54,7 +54,8 @@ pub enum Purpose {
     Control,
     /// Snapshots, in order.
     Snapshot,
-    /// Probes, identity offers and join requests. The nodes need not belong to a cluster yet.
+    /// Probes, identity offers, join requests and queries for contacts. The nodes need not belong to
+    /// a cluster yet.
     Bootstrap,
     /// Forwarded client requests, from the listener to the dialer.
     Reverse,
@@ -192,6 +193,9 @@ pub enum Request {
     /// The dialer has found that the two nodes committed different entries, and closes the
     /// connection. No response. Since feature level 7.
     Diverged,
+    /// Asks to which members the node can connect. A release up to 0.5.0 closes the connection
+    /// instead, so this is sent on a bootstrap connection, which carries nothing of value.
+    Contacts,
 }
 
 impl Request {
@@ -226,6 +230,7 @@ pub enum Response {
     Join(JoinReply),
     /// The listener's report, and its reason for rejecting the dialer, if any.
     Report(PeerReport, Option<String>),
+    Contacts(Vec<NodeId>),
 }
 
 /// The leader's response to a join request, or a retryable error if the leader was not reached.

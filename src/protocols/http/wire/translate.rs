@@ -220,6 +220,7 @@ pub(crate) fn diagnostics(service: &Service, status: &ClusterStatus) -> wire::Di
     diagnostics.links = raft.links.into_iter().map(link).collect();
     diagnostics.comparisons = status.comparisons.as_deref().map(comparisons);
     diagnostics.recent_elections = raft.recent_elections;
+    diagnostics.disk_hung = raft.is_disk_hung;
     diagnostics.recent_pauses = service.recent_pauses();
     diagnostics.election_timeout_min_ms = ms(raft.election_timeout_min);
     diagnostics.election_timeout_max_ms = ms(raft.election_timeout_max);

@@ -205,6 +205,7 @@ fn requests_match_golden_bytes() {
             "0f03070103010101030109000001030701020307",
         ),
         (Request::Diverged, "10"),
+        (Request::Contacts, "11"),
     ]);
 }
 
@@ -248,6 +249,7 @@ fn responses_match_golden_bytes() {
             Response::Report(PeerReport::default(), Some("no".to_owned())),
             "0b0000000000000001026e6f",
         ),
+        (Response::Contacts(vec![2, 3]), "0c020203"),
     ]);
 }
 
