@@ -54,6 +54,10 @@ pub(super) fn node(
     } else {
         requested_hosts
     };
+
+    let mut nodes = find_other_nodes(dir, id, &cluster_name)?;
+    nodes.extend(listed_host(hosts).map(|host| Member { id, host }));
+    let update = ConfigurationUpdate::prepare(dir, &cluster_name, &nodes)?;
     issue(dir, &format!("node-{id}"), certificate_params(id, &cluster_name, hosts)?, days)?;
 
     // The generated configurations name a CRL, and a node does not start if that file is missing.
@@ -62,7 +66,7 @@ pub(super) fn node(
         let crl = sign_crl(dir, &read_revocations(dir)?, INITIAL_CRL_DAYS)?;
         write_file(&dir.join(CRL_FILE), &crl, PUBLIC_MODE)?;
     }
-    let member_ids = write_configurations(dir, &cluster_name)?;
+    let member_ids = update.write(dir)?;
 
     print(&next_steps(dir, id, hosts, previous_hosts.as_deref(), &member_ids));
     print(&format!("{}\n", reminder("The certificate", DAY * days)));
@@ -82,6 +86,9 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
         return Err(CliError::usage(format!("{} has no certificate for node {id}", dir.display())));
     }
 
+    let nodes = find_other_nodes(dir, id, &cluster_name)?;
+    let update = ConfigurationUpdate::prepare(dir, &cluster_name, &nodes)?;
+
     // Renaming the key takes the node off the list. `pki revoke` may have done so already.
     let key_path = node_file(dir, id, "key");
     if key_path.exists() {
@@ -90,7 +97,7 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
     }
     retire_configuration(dir, id)?;
 
-    let member_ids = write_configurations(dir, &cluster_name)?;
+    let member_ids = update.write(dir)?;
     let member_ids: Vec<String> = member_ids.iter().map(u64::to_string).collect();
     print(&format!(
         "The configuration files in {} now list these nodes: {}. Unless a replacement gets the \
@@ -189,6 +196,13 @@ fn next_steps(
             "Copy {dir}/node-{id}.crt over the old certificate on node {id}, usually \
              /etc/oarlock/node-{id}.crt. The node reloads it within five seconds."
         );
+        if listed_host(previous_hosts).is_some_and(|host| Some(host) != listed_host(hosts)) {
+            let _ = writeln!(
+                text,
+                "The node has another host now. Check the addresses in {dir}/node-{id}.toml, and \
+                 copy that file too."
+            );
+        }
         return text;
     }
 
@@ -250,95 +264,163 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
     Ok(Some(hosts))
 }
 
-/// Creates or updates the configuration of every node that has a key and a host, because each file
-/// lists all members. Returns their ids.
-fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
-    let mut members = find_nodes(dir, cluster_name)?;
+/// The changes to the configuration files of all nodes, each of which lists all members.
+///
+/// They are prepared before any file is written. An invalid file then leaves the directory
+/// unchanged, and the old certificates still show which node moves to another host.
+struct ConfigurationUpdate {
+    /// The new text of each file, by node ID.
+    texts: Vec<(u64, String)>,
+    member_ids: Vec<u64>,
+    /// The nodes that are left out, because the others cannot reach their loopback address.
+    loopback_ids: Vec<u64>,
+}
 
-    // A cluster on one machine uses 127.0.0.1, 127.0.0.2 and so on. Any other cluster leaves out
-    // members on `localhost`, 127.0.0.1 or ::1, which other machines could not reach. `is_loopback`
-    // matches only these three hosts, so a member on 127.0.0.2 stays listed although it is
-    // unreachable too.
-    let is_single_machine =
-        members.iter().all(|member| is_loopback(&member.host) || member.host.starts_with("127."));
-    if !is_single_machine {
-        for member in members.extract_if(.., |member| is_loopback(&member.host)) {
-            // The node's file from an earlier run would describe a cluster without the other nodes.
-            // Only its removal causes a warning, so that later runs do not repeat that.
-            if retire_configuration(dir, member.id)? {
-                warn(&format!("node {} is left out, because its host is on loopback", member.id));
+impl ConfigurationUpdate {
+    /// `nodes` are those that will have a key and a host.
+    fn prepare(dir: &Path, cluster_name: &str, nodes: &[Member]) -> Result<Self, CliError> {
+        let mut members = nodes.to_vec();
+
+        // A cluster on one machine uses 127.0.0.1, 127.0.0.2 and so on. Any other cluster leaves out
+        // members on `localhost`, 127.0.0.1 or ::1, which other machines could not reach.
+        // `is_loopback` matches only these three hosts, so a member on 127.0.0.2 stays listed
+        // although it is unreachable too.
+        let is_single_machine =
+            nodes.iter().all(|node| is_loopback(&node.host) || node.host.starts_with("127."));
+        let loopback_nodes =
+            members.extract_if(.., |member| !is_single_machine && is_loopback(&member.host));
+        let loopback_ids = loopback_nodes.map(|node| node.id).collect();
+
+        // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
+        members.sort_unstable_by_key(|member| Reverse(member.id));
+        let mut seen_hosts = BTreeSet::new();
+        members.retain(|member| seen_hosts.insert(member.host.clone()));
+        members.reverse();
+
+        // Read all files first, because each has the addresses under which the others list its node.
+        let mut files = Vec::new();
+        let mut entries = Vec::new();
+        for member in &members {
+            let file = read_configuration(dir, member, cluster_name)?;
+            entries.push(member.members_entry(file.as_ref()));
+            files.push(file);
+        }
+
+        let mut texts = Vec::new();
+        for (member, file) in members.iter().zip(files) {
+            let text = match file {
+                Some(file) => file.updated(member, &entries),
+                None => configuration::text(member, &entries, cluster_name),
+            };
+            texts.push((member.id, text));
+        }
+
+        // While two nodes swap their hosts, the first is left out until the second has moved too.
+        // Its file has to follow now, because the next run no longer has its old certificate.
+        for node in nodes.iter().filter(|node| !members.contains(node)) {
+            let has_moved = host_of(dir, node.id, cluster_name)
+                .is_ok_and(|host| host.is_some_and(|host| host != node.host));
+            if has_moved && let Some(file) = read_configuration(dir, node, cluster_name)? {
+                let others =
+                    members.iter().zip(&entries).filter(|(other, _)| other.host != node.host);
+                let mut listed = vec![node.members_entry(Some(&file))];
+                listed.extend(others.map(|(_, entry)| entry.clone()));
+                texts.push((node.id, file.updated(node, &listed)));
             }
         }
+
+        let member_ids = members.iter().map(|member| member.id).collect();
+        Ok(Self { texts, member_ids, loopback_ids })
     }
 
-    // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
-    members.sort_unstable_by_key(|member| Reverse(member.id));
-    let mut seen_hosts = BTreeSet::new();
-    members.retain(|member| seen_hosts.insert(member.host.clone()));
-    members.reverse();
-
-    // Read all files first, because each has the addresses under which the others list its node.
-    let mut files = Vec::new();
-    let mut entries = Vec::new();
-    for member in &members {
-        let path = existing_configuration(dir, member, cluster_name);
-        let file = path.as_deref().map(read_configuration).transpose()?;
-        entries.push(member.members_entry(file.as_ref()));
-        files.push(file);
+    /// Writes the files, and returns the IDs of the members.
+    fn write(self, dir: &Path) -> Result<Vec<u64>, CliError> {
+        for (id, text) in &self.texts {
+            write_file(&node_file(dir, *id, "toml"), text, PUBLIC_MODE)?;
+        }
+        for id in self.loopback_ids {
+            // The node's file from an earlier run would describe a cluster without the other nodes.
+            // Only its removal causes a warning, so that later runs do not repeat that.
+            if retire_configuration(dir, id)? {
+                warn(&format!("node {id} is left out, because its host is on loopback"));
+            }
+        }
+        Ok(self.member_ids)
     }
-
-    for (member, file) in members.iter().zip(files) {
-        let text = match file {
-            Some(file) => file.updated(member, &entries),
-            None => configuration::text(member, &entries, cluster_name),
-        };
-        write_file(&node_file(dir, member.id, "toml"), &text, PUBLIC_MODE)?;
-    }
-    Ok(members.iter().map(|member| member.id).collect())
 }
 
-fn read_configuration(path: &Path) -> Result<ExistingFile, CliError> {
-    let text = fs::read_to_string(path).map_err(io_error_at(path))?;
-    ExistingFile::parse(text)
-        .map_err(|error| error_with_context(&format!("cannot update {}", path.display()), error))
+/// Reads the file with a member's settings. Returns `None` if there are no settings to keep.
+fn read_configuration(
+    dir: &Path,
+    member: &Member,
+    cluster_name: &str,
+) -> Result<Option<ExistingFile>, CliError> {
+    let Some((file_id, path)) = existing_configuration(dir, member, cluster_name) else {
+        return Ok(None);
+    };
+    let text = fs::read_to_string(&path).map_err(io_error_at(&path))?;
+    // An empty file, as a failed copy leaves it, would otherwise configure a node without TLS.
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+    let file = ExistingFile::parse(text, file_id, |id| host_of(dir, id, cluster_name).ok()?)
+        .map_err(|error| error_with_context(&format!("cannot update {}", path.display()), error))?;
+    Ok(Some(file))
 }
 
-/// Returns the file with a member's settings: its own, or else that of the latest node on its host.
-fn existing_configuration(dir: &Path, member: &Member, cluster_name: &str) -> Option<PathBuf> {
+/// Returns the file with a member's settings, and the ID in its name: the member's own file, or else
+/// that of the latest node on its host.
+fn existing_configuration(
+    dir: &Path,
+    member: &Member,
+    cluster_name: &str,
+) -> Option<(u64, PathBuf)> {
     let own_path = node_file(dir, member.id, "toml");
     if own_path.exists() {
-        return Some(own_path);
+        return Some((member.id, own_path));
     }
 
+    let is_on_host = |id| {
+        id == member.id
+            || host_of(dir, id, cluster_name).is_ok_and(|host| host.as_ref() == Some(&member.host))
+    };
     let mut predecessors = Vec::new();
     for entry in fs::read_dir(dir).ok()?.flatten() {
         for extension in ["toml", RETIRED_EXTENSION] {
             if let Some(id) = node_id_of_file(&entry.file_name(), extension)
-                && host_of(dir, id, cluster_name)
-                    .is_ok_and(|host| host.as_ref() == Some(&member.host))
+                && is_on_host(id)
             {
                 predecessors.push((id, entry.path()));
             }
         }
     }
-    predecessors.into_iter().max().map(|(_, path)| path)
+    predecessors.into_iter().max()
 }
 
 /// Returns the host at which the configurations list a node, or `None` if it has none.
 fn host_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<String>, CliError> {
-    // Other machines cannot reach a loopback address, so prefer any other.
-    let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
-    Ok(hosts.into_iter().min_by_key(|host| is_loopback(host)))
+    Ok(listed_host(&hosts_of(dir, id, cluster_name)?.unwrap_or_default()))
 }
 
-/// Returns the nodes that have a key and a host. `pki forget` and `pki revoke` rename a node's key,
-/// so their nodes are not among them.
-fn find_nodes(dir: &Path, cluster_name: &str) -> Result<Vec<Member>, CliError> {
+/// Selects the host for the configurations, and spells an IP address as a certificate does.
+fn listed_host(hosts: &[String]) -> Option<String> {
+    let hosts = hosts
+        .iter()
+        .map(|host| host.parse::<IpAddr>().map_or_else(|_| host.clone(), |ip| ip.to_string()));
+    // Other machines cannot reach a loopback address, so prefer any other.
+    hosts.min_by_key(|host| is_loopback(host))
+}
+
+/// Returns the nodes that have a key and a host, except for node `own_id`. `pki forget` and
+/// `pki revoke` rename a node's key, so their nodes are not among them.
+fn find_other_nodes(dir: &Path, own_id: u64, cluster_name: &str) -> Result<Vec<Member>, CliError> {
     let mut nodes = Vec::new();
     for entry in fs::read_dir(dir).map_err(io_error_at(dir))? {
         let file_name = entry.map_err(io_error_at(dir))?.file_name();
-        let Some(id) = node_id_of_file(&file_name, "key") else { continue };
-        if let Some(host) = host_of(dir, id, cluster_name)? {
+        if let Some(id) = node_id_of_file(&file_name, "key")
+            && id != own_id
+            && let Some(host) = host_of(dir, id, cluster_name)?
+        {
             nodes.push(Member { id, host });
         }
     }
@@ -353,8 +435,108 @@ fn node_id_of_file(file_name: &OsStr, extension: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use oarlock_node::config::Config;
+
     use super::*;
     use crate::cli::commands::access::pki::init;
+
+    fn read(dir: &Path, id: u64) -> String {
+        fs::read_to_string(node_file(dir, id, "toml")).expect("the file is readable")
+    }
+
+    fn edit(dir: &Path, id: u64, change: impl FnOnce(String) -> String) {
+        fs::write(node_file(dir, id, "toml"), change(read(dir, id))).expect("the file is written");
+    }
+
+    fn config(dir: &Path, id: u64) -> Config {
+        Config::parse(&read(dir, id), []).expect("the configuration is valid")
+    }
+
+    fn member_ids(dir: &Path, id: u64) -> Vec<u64> {
+        config(dir, id).members.iter().map(|member| member.id).collect()
+    }
+
+    /// Returns the directory of a CA with nodes 1 to 3 on 10.0.0.1 to 10.0.0.3.
+    fn three_nodes() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        init(dir.path(), "locks", 9).expect("the CA is created");
+        for id in 1..=3 {
+            node(dir.path(), id, &[format!("10.0.0.{id}")], 9).expect("the certificate is issued");
+        }
+        dir
+    }
+
+    #[test]
+    fn nodes_that_swap_hosts_get_all_addresses_of_the_new_host() {
+        for moves in [[(1, "10.0.0.2"), (2, "10.0.0.1")], [(2, "10.0.0.1"), (1, "10.0.0.2")]] {
+            let dir = three_nodes();
+            let dir = dir.path();
+            for id in 1..=2 {
+                let listeners = format!(
+                    "redis_address = '10.0.0.{id}:7402'\nadmin_address = '10.0.0.{id}:7403'\n"
+                );
+                edit(dir, id, |text| text.replace(":7401", ":8401") + &listeners);
+            }
+            for (id, host) in moves {
+                node(dir, id, &[host.to_owned()], 9).expect("the certificate is issued");
+            }
+
+            for (id, host) in moves {
+                let own = config(dir, id);
+                let bound =
+                    [own.api_address, own.peer_address, own.redis_address, own.admin_address];
+                assert_eq!(bound, [7400, 8401, 7402, 7403].map(|port| format!("{host}:{port}")));
+                assert_eq!(own.members, config(dir, 3).members);
+                let entry = own.members.iter().find(|entry| entry.id == id).expect("it is listed");
+                assert_eq!([&entry.api_address, &entry.peer_address], [&bound[0], &bound[1]]);
+            }
+        }
+    }
+
+    #[test]
+    fn renewal_keeps_dns_names_and_wildcard_listeners() {
+        let dir = three_nodes();
+        let dir = dir.path();
+        for id in 1..=3 {
+            edit(dir, id, |text| {
+                text.replace(&format!("\napi_address = \"10.0.0.{id}"), "\napi_address = \"0.0.0.0")
+                    .replace(", api_address = \"10.0.0.", ", api_address = \"locks-")
+            });
+        }
+        let before = [1, 2, 3].map(|id| read(dir, id));
+        node(dir, 1, &[], 9).expect("the certificate is renewed");
+        node(dir, 2, &["10.0.0.2".to_owned(), "locks-2".to_owned()], 9).expect("a name is added");
+        assert_eq!([1, 2, 3].map(|id| read(dir, id)), before);
+    }
+
+    #[test]
+    fn empty_configuration_is_generated_again() {
+        let dir = three_nodes();
+        let generated = read(dir.path(), 2);
+        edit(dir.path(), 2, |_| String::new());
+        node(dir.path(), 1, &[], 9).expect("the certificate is renewed");
+        assert_eq!(read(dir.path(), 2), generated);
+    }
+
+    #[test]
+    fn invalid_configuration_leaves_directory_unchanged() {
+        let dir = three_nodes();
+        let dir = dir.path();
+        edit(dir, 2, |text| text + "redis_address = ");
+        let contents = || {
+            let entries = fs::read_dir(dir).expect("the directory is readable").flatten();
+            entries
+                .map(|entry| (entry.path(), fs::read(entry.path()).ok()))
+                .collect::<BTreeSet<_>>()
+        };
+
+        let before = contents();
+        for result in [node(dir, 1, &[], 9), node(dir, 4, &["n4".to_owned()], 9), forget(dir, 3)] {
+            let message = result.expect_err("a file is invalid").message;
+            assert!(message.contains("node-2.toml"), "{message}");
+        }
+        assert!(contents() == before, "a failed command has changed a file");
+    }
 
     #[test]
     fn renewed_certificate_keeps_hosts_by_default() {
@@ -390,7 +572,7 @@ mod tests {
         for id in 1..=3 {
             let text =
                 fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("a readable file");
-            let config = oarlock_node::config::Config::parse(&text, []).expect("a valid config");
+            let config = Config::parse(&text, []).expect("a valid config");
             assert_eq!((config.node_id, config.members.len()), (id, 3));
         }
         assert!(dir.join(CRL_FILE).exists(), "the configurations name the CRL");
@@ -434,7 +616,7 @@ mod tests {
         forget(dir, 2).expect("the node is forgotten");
         let text = fs::read_to_string(dir.join("node-1.toml")).expect("the file is readable");
         assert!(!text.contains("10.0.0.2") && !dir.join("node-2.toml").exists(), "{text}");
-        assert_eq!(write_configurations(dir, "locks").expect("the configs are written"), [1, 3, 4]);
+        assert_eq!(member_ids(dir, 1), [1, 3, 4]);
         forget(dir, 9).expect_err("there is no such node");
     }
 
@@ -443,11 +625,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
         init(dir, "locks", 9).expect("the CA is created");
-        let read = |id| fs::read_to_string(node_file(dir, id, "toml")).expect("a readable file");
         for id in 1..=3 {
             node(dir, id, &[format!("10.0.0.{id}")], 9).expect("the certificate is issued");
-            let edited = format!("{}redis_address = \"10.0.0.{id}:7402\"\n", read(id));
-            fs::write(node_file(dir, id, "toml"), edited).expect("the file is written");
+            edit(dir, id, |text| format!("{text}redis_address = \"10.0.0.{id}:7402\"\n"));
         }
 
         node(dir, 1, &[], 9).expect("the certificate is renewed");
@@ -456,12 +636,12 @@ mod tests {
         node(dir, 5, &["10.0.0.5".to_owned()], 9).expect("the certificate is issued");
 
         for (id, host) in [(1, 1), (3, 3), (4, 2)] {
-            let text = read(id);
-            let config = oarlock_node::config::Config::parse(&text, []).expect("a valid config");
+            let text = read(dir, id);
+            let config = Config::parse(&text, []).expect("a valid config");
             assert_eq!((config.node_id, config.members.len()), (id, 4));
             assert!(text.contains(&format!("redis_address = \"10.0.0.{host}:7402\"")), "{text}");
         }
-        assert!(!read(5).contains("redis_address"), "node 5 is on another host");
+        assert!(!read(dir, 5).contains("redis_address"), "node 5 is on another host");
     }
 
     #[test]
@@ -476,14 +656,10 @@ mod tests {
             node(dir, id, &hosts, 9).expect("the certificate is issued");
             let text =
                 fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("a readable file");
-            let config = oarlock_node::config::Config::parse(&text, []).expect("a valid config");
+            let config = Config::parse(&text, []).expect("a valid config");
             assert_eq!(config.api_address, address);
         }
-        assert_eq!(
-            write_configurations(dir, "locks").expect("the configs are written"),
-            [3],
-            "node 3 cannot reach the others"
-        );
+        assert_eq!(member_ids(dir, 3), [3], "node 3 cannot reach the others");
         assert!(!dir.join("node-1.toml").exists());
     }
 }
