@@ -425,9 +425,9 @@ fn protection(config: &Config) -> Finding {
 /// Checks that the Redis address is either free or served by a node.
 async fn redis(address: &str) -> Finding {
     // A node rejects the `PING` if it requires a token or TLS ("-ERR this port requires TLS"),
-    // which still shows that it is running. `redis_ping` returns only the first 7 bytes of the
-    // reply.
-    const NODE_REPLIES: [&[u8; 7]; 3] = [b"+PONG\r\n", b"-NOAUTH", b"-ERR th"];
+    // or is still starting ("-LOADING"), which shows that it is running. `redis_ping` returns only
+    // the first 7 bytes of the reply.
+    const NODE_REPLIES: [&[u8; 7]; 4] = [b"+PONG\r\n", b"-NOAUTH", b"-ERR th", b"-LOADIN"];
 
     match timeout(CONNECT_DEADLINE, redis_ping(address)).await {
         Ok(Ok(reply)) if NODE_REPLIES.contains(&&reply) => {
@@ -588,6 +588,24 @@ mod tests {
                 .advice
                 .is_some_and(|advice| advice.contains("expected if those nodes have not"))
         );
+    }
+
+    #[tokio::test]
+    async fn redis_port_of_starting_node_is_not_taken_for_another_program() {
+        for (reply, verdict) in [
+            ("-LOADING not applied, because this node is waiting\r\n", Verdict::Pass),
+            ("HTTP/1.1 400 Bad Request\r\n", Verdict::Warn),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let address = listener.local_addr().expect("the socket is bound").to_string();
+            let respond = async {
+                let (mut stream, _) = listener.accept().await.expect("the check connects");
+                stream.write_all(reply.as_bytes()).await.expect("the reply is sent");
+                stream
+            };
+            let (finding, _stream) = tokio::join!(redis(&address), respond);
+            assert_eq!(finding.verdict, verdict, "{finding:?}");
+        }
     }
 
     #[test]
