@@ -30,6 +30,8 @@ pub(super) enum MemberState {
     NotReady,
     /// The member responds, but the leader cannot reach it.
     CutOff,
+    /// The member reports that its disk hangs, so it does not count towards the quorum.
+    DiskHung,
     /// The node at the member's address waits to bootstrap, join or restore.
     Starting,
     /// The member does not respond, and the witness cannot reach it either.
@@ -51,6 +53,10 @@ pub(super) fn judge(
     let judge_member = |member: &Member| {
         let own_response = responses(reports).find(|(_, view)| view.node_id == member.id);
         let (state, detail) = match own_response.zip(witness) {
+            // This goes first, because such a member's readiness and contacts come and go.
+            Some(((report, _), _)) if report.is_disk_hung() => {
+                (MemberState::DiskHung, Some("disk hung".to_owned()))
+            }
             Some(((_, view), (witness, witness_view))) => {
                 judge_responding(view, witness, witness_view)
             }
@@ -59,6 +65,22 @@ pub(super) fn judge(
         MemberHealth { node_id: member.id, state, detail }
     };
     members.iter().map(judge_member).collect()
+}
+
+/// Returns the IDs of the voters whose disks hang.
+pub(super) fn voters_with_hung_disk(members: &[Member], reports: &[NodeReport]) -> Vec<u64> {
+    let judged = members.iter().zip(judge(members, reports, &[]));
+    judged
+        .filter(|(member, health)| member.voter && health.state == MemberState::DiskHung)
+        .map(|(member, _)| member.id)
+        .collect()
+}
+
+/// Whether so many disks hang that the other voters are no quorum.
+pub(super) fn hung_disks_prevent_quorum(members: &[Member], reports: &[NodeReport]) -> bool {
+    let voters = members.iter().filter(|member| member.voter).count();
+    let hung = voters_with_hung_disk(members, reports).len();
+    hung > 0 && hung >= voters - hung
 }
 
 fn judge_responding(
@@ -119,7 +141,7 @@ fn judge_unresponsive(
 mod tests {
     use oarlock_client::wire::{Diagnostics, Link, Problem};
 
-    use super::super::node_reports::tests::{failed_with, node, unresponsive};
+    use super::super::node_reports::tests::{failed_with, node, unresponsive, with_hung_disk};
     use super::*;
 
     fn states(reports: &[NodeReport], fallback_silent: &[u64]) -> Vec<MemberState> {
@@ -158,6 +180,16 @@ mod tests {
         diagnostics.links = vec![link];
         let leader = NodeReport { diagnostics: Some(diagnostics), ..missing_node_3(1) };
         assert_eq!(state_of_node_3(&[leader, unready(3)]), MemberState::NotReady);
+    }
+
+    #[test]
+    fn member_with_hung_disk_keeps_its_state_whatever_the_leader_reports() {
+        for leader in [missing_node_3, |id| node(id, |_| ())] {
+            for member in [unready(3), node(3, |_| ())] {
+                let reports = [leader(1), with_hung_disk(member)];
+                assert_eq!(state_of_node_3(&reports), MemberState::DiskHung);
+            }
+        }
     }
 
     #[test]

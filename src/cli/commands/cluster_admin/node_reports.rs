@@ -48,6 +48,11 @@ impl NodeReport {
         }
     }
 
+    /// Whether the node reports that its disk has completed no sync for 10 s although entries wait.
+    pub(super) fn is_disk_hung(&self) -> bool {
+        self.diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.disk_hung)
+    }
+
     /// Whether the node that returned `view` has also responded here.
     pub(super) fn is_from(&self, view: &Cluster) -> bool {
         self.cluster.as_ref().is_ok_and(|own_view| is_same_node(own_view, view))
@@ -155,6 +160,12 @@ pub(super) mod tests {
         let status = NodeStatus { cluster, silent: Vec::new(), diagnostics: None };
         let metrics = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n".to_owned();
         NodeReport { metrics, ..NodeReport::new(format!("n{node_id}:7400"), Ok(status)) }
+    }
+
+    pub(crate) fn with_hung_disk(report: NodeReport) -> NodeReport {
+        let mut diagnostics = Diagnostics::default();
+        diagnostics.disk_hung = true;
+        NodeReport { diagnostics: Some(diagnostics), ..report }
     }
 
     pub(crate) fn unresponsive() -> NodeReport {

@@ -84,8 +84,7 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     let (views, failures) = endpoint_results(&reports);
     check_one_cluster(survey, &views)?;
 
-    let clusters = views.iter().map(|(_, view)| view.clone()).collect();
-    let Some(cluster) = best_view(clusters, &failures) else {
+    let Some(cluster) = current_view(&reports) else {
         return Err(no_response_error(&failures));
     };
     let has_leader = cluster.leader_id.is_some();
@@ -181,6 +180,14 @@ fn describe_no_leader(
     reports: &[NodeReport],
     failures: &[(String, ProbeError)],
 ) -> String {
+    let hung_disks = describe_hung_disks(cluster, reports);
+    if member_health::hung_disks_prevent_quorum(&cluster.members, reports) {
+        return format!(
+            "the cluster has no leader with a quorum{hung_disks}. Check the storage and the kernel \
+             log on each of these hosts; the cluster recovers when the disks do"
+        );
+    }
+
     if !cluster.ready
         && let Some((_, view)) = best_response(reports).filter(|(_, view)| view.ready)
     {
@@ -193,10 +200,11 @@ fn describe_no_leader(
 
     let unchecked_voters = unchecked_majority(cluster, reports, failures);
     if unchecked_voters.is_empty() {
-        return "the cluster has no leader with a quorum. An election takes a few seconds; if this \
-                persists, start the nodes that are down. If they are lost permanently, see \
-                `oarlock restore --help`"
-            .to_owned();
+        return format!(
+            "the cluster has no leader with a quorum{hung_disks}. An election takes a few seconds; \
+             if this persists, start the nodes that are down. If they are lost permanently, see \
+             `oarlock restore --help`"
+        );
     }
 
     let ids: Vec<String> = unchecked_voters.iter().map(u64::to_string).collect();
@@ -206,6 +214,17 @@ fn describe_no_leader(
          Only if their hosts are lost permanently, see `oarlock restore --help`",
         ids.join(", ")
     )
+}
+
+/// Returns a clause that names the voters whose disks hang. It is empty if there are none.
+fn describe_hung_disks(cluster: &Cluster, reports: &[NodeReport]) -> String {
+    let ids = member_health::voters_with_hung_disk(&cluster.members, reports);
+    let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+    match ids.as_slice() {
+        [] => String::new(),
+        [id] => format!(", and the disk of node {id} is hung"),
+        _ => format!(", and the disks of nodes {} are hung", ids.join(", ")),
+    }
 }
 
 /// Lists the endpoints that returned no status, and then the other members that have a fault and
@@ -219,8 +238,9 @@ fn unreachable_nodes(
     if let Some((witness, view)) = best_response(reports) {
         for (member, health) in members.iter().zip(health) {
             let is_listed = failures.iter().any(|(address, _)| *address == member.api_address);
-            if witness.silent.contains(&member.id) && health.state != MemberState::Ok && !is_listed
-            {
+            // A member with a hung disk is reachable, although it leaves heartbeats unanswered.
+            let has_fault = !matches!(health.state, MemberState::Ok | MemberState::DiskHung);
+            if witness.silent.contains(&member.id) && has_fault && !is_listed {
                 let reason = format!("node {} cannot reach it", view.node_id);
                 failures.push((member.api_address.clone(), ProbeError::Unresponsive(reason)));
             }
@@ -241,6 +261,17 @@ fn endpoint_results(reports: &[NodeReport]) -> (ByAddress<Cluster>, ByAddress<Pr
         }
     }
     (views, failures)
+}
+
+/// Returns the status to show, or `None` if no endpoint has responded.
+fn current_view(reports: &[NodeReport]) -> Option<Cluster> {
+    let (views, failures) = endpoint_results(reports);
+    let mut view = best_view(views.into_iter().map(|(_, view)| view).collect(), &failures)?;
+    // A leader may still be ready, but it can commit nothing.
+    if member_health::hung_disks_prevent_quorum(&view.members, reports) {
+        view.leader_id = None;
+    }
+    Some(view)
 }
 
 /// Selects the leader's status, which includes replication lag, or otherwise that of a node in
@@ -407,6 +438,7 @@ mod tests {
 
     use super::*;
     use crate::cli::cluster::diagnosis::NodeStatus;
+    use crate::cli::commands::cluster_admin::node_reports::tests::with_hung_disk;
 
     fn view(node_id: u64, ready: bool) -> Cluster {
         let member = |id: u64| {
@@ -430,9 +462,7 @@ mod tests {
     }
 
     fn status_of(reports: &[NodeReport]) -> Status {
-        let (views, failures) = endpoint_results(reports);
-        let clusters = views.into_iter().map(|(_, view)| view).collect();
-        let cluster = best_view(clusters, &failures).expect("a view is chosen");
+        let cluster = current_view(reports).expect("a view is chosen");
         let health = member_health::judge(&cluster.members, reports, &[]);
         let unreachable = unreachable_nodes(&cluster.members, &health, reports);
         Status { cluster, unreachable, health, behaviour: None, stoppages: None }
@@ -481,6 +511,27 @@ mod tests {
         assert_eq!(leader(vec![view(2, true), view(3, true)], &[unresponsive]), Some(1));
         let shown = text(&status_of(&[responding(view(2, false), &[])]));
         assert!(shown.starts_with("no leader with a quorum, term 4"), "{shown}");
+    }
+
+    #[test]
+    fn follower_with_hung_disk_is_marked_but_not_unreachable() {
+        let hung = with_hung_disk(responding(view(2, true), &[]));
+        let status = status_of(&[responding(view(1, true), &[2]), hung]);
+        assert!(text(&status).contains("  node 2  n2:1  disk hung\n"), "{status:?}");
+        assert!(status.cluster.leader_id.is_some() && status.unreachable.is_empty(), "{status:?}");
+    }
+
+    #[test]
+    fn hung_disks_of_quorum_are_named_without_advice_to_start_or_restore() {
+        for ready in [false, true] {
+            let report = |id| responding(view(id, ready), &[]);
+            let reports = [report(1), with_hung_disk(report(2)), with_hung_disk(report(3))];
+            let cluster = status_of(&reports).cluster;
+            assert_eq!(cluster.leader_id, None);
+            let message = describe_no_leader(&cluster, &reports, &[]);
+            assert!(message.contains("the disks of nodes 2, 3 are hung"), "{message}");
+            assert!(!message.contains("start") && !message.contains("restore"), "{message}");
+        }
     }
 
     #[test]

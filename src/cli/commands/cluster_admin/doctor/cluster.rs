@@ -174,6 +174,11 @@ fn leader(reports: &[NodeReport]) -> Finding {
 
 /// Returns the most likely remedy for a cluster without a working leader.
 fn advice_without_leader(reports: &[NodeReport]) -> &'static str {
+    if best_view(reports)
+        .is_some_and(|view| member_health::hung_disks_prevent_quorum(&view.members, reports))
+    {
+        return "too many disks are hung for a quorum; see the check `disks`";
+    }
     if nodes::has_stalled_leader(reports) {
         return "the leader cannot commit; see the check `commits`";
     }
@@ -359,6 +364,14 @@ mod tests {
 
     use super::super::reports::tests::node;
     use super::*;
+    use crate::cli::commands::cluster_admin::node_reports::tests::with_hung_disk;
+
+    #[test]
+    fn hung_disks_of_quorum_are_the_advice_without_leader() {
+        let reports = [1, 2].map(|id| with_hung_disk(node(id, |view| view.ready = false)));
+        assert!(advice_without_leader(&reports).contains("`disks`"));
+        assert!(members(&reports).found.contains("node 2: disk hung"));
+    }
 
     #[test]
     fn healthy_cluster_passes_all_checks() {

@@ -1,4 +1,4 @@
-//! Checks the faults that each node reports about itself in its metrics, and the nodes' releases.
+//! Checks the faults that each node reports about itself, and the nodes' releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ const STALLED_METRIC: &str = "oarlock_commit_stalled";
 const STORE_HANGS_METRIC: &str = "oarlock_view_hangs";
 /// The metric that is 1 if the disk is nearly full.
 const DISK_METRIC: &str = "oarlock_disk_low";
-/// The metric that is 1 if entries have waited 10 s for a sync. Releases up to 0.5.0 lack it.
+/// A metric that only those releases have whose diagnostics report a hung disk.
 const DISK_HUNG_METRIC: &str = "oarlock_disk_hung";
 
 pub(super) fn examine(reports: &[NodeReport]) -> Vec<Check> {
@@ -43,14 +43,17 @@ pub(super) fn has_stalled_leader(reports: &[NodeReport]) -> bool {
     !nodes_reporting(reports, STALLED_METRIC).is_empty()
 }
 
-/// Names the nodes at which a metric is above zero, each with its ID and address.
+/// Names the nodes at which a metric is above zero.
 fn nodes_reporting(reports: &[NodeReport], metric: &str) -> Vec<String> {
+    nodes_where(reports, |report| number(&report.metrics, metric).is_some_and(|sample| sample > 0))
+}
+
+/// Names the nodes that have a fault, each with its ID and address.
+fn nodes_where(reports: &[NodeReport], has_fault: impl Fn(&NodeReport) -> bool) -> Vec<String> {
     let mut nodes = Vec::new();
-    for NodeReport { address, cluster, metrics, .. } in reports {
-        if let Ok(view) = cluster
-            && number(metrics, metric).is_some_and(|sample| sample > 0)
-        {
-            nodes.push(format!("node {} ({address})", view.node_id));
+    for report in reports.iter().filter(|report| has_fault(report)) {
+        if let Ok(view) = &report.cluster {
+            nodes.push(format!("node {} ({})", view.node_id, report.address));
         }
     }
     nodes
@@ -87,21 +90,20 @@ fn copies(reports: &[NodeReport]) -> Finding {
 fn disks(reports: &[NodeReport]) -> Finding {
     let mut problems = Vec::new();
     let mut remedies = Vec::new();
-    for (metric, problem, remedy) in [
+    for (nodes, problem, remedy) in [
         (
-            DISK_HUNG_METRIC,
+            nodes_where(reports, NodeReport::is_disk_hung),
             "hung, without a sync for 10 s",
             "a node with a hung disk does not count towards the quorum, so stop no other voter; \
              check that disk and the kernel log",
         ),
         (
-            DISK_METRIC,
+            nodes_reporting(reports, DISK_METRIC),
             "nearly full",
             "a node with a nearly full disk grants no locks as leader; free twice reserve_bytes on \
              that disk",
         ),
     ] {
-        let nodes = nodes_reporting(reports, metric);
         if !nodes.is_empty() {
             problems.push(format!("{problem}: {}", nodes.join(", ")));
             remedies.push(remedy);
@@ -185,6 +187,7 @@ mod tests {
     use super::super::Verdict;
     use super::super::reports::tests::node;
     use super::*;
+    use crate::cli::commands::cluster_admin::node_reports::tests::with_hung_disk;
 
     fn reporting(id: u64, metrics: &str) -> NodeReport {
         NodeReport { metrics: metrics.to_owned(), ..node(id, |_| ()) }
@@ -202,7 +205,7 @@ mod tests {
 
     #[test]
     fn hung_disk_is_named_beside_a_full_one() {
-        let hung = reporting(1, &format!("{DISK_METRIC} 0\n{DISK_HUNG_METRIC} 1\n"));
+        let hung = with_hung_disk(reporting(1, ""));
         let finding = disks(&[hung, reporting(2, &format!("{DISK_METRIC} 1\n"))]);
         let found =
             "hung, without a sync for 10 s: node 1 (n1:7400); nearly full: node 2 (n2:7400)";
