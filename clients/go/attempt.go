@@ -98,6 +98,8 @@ type attemptError struct {
 	notApplied bool
 	// certRejected is true if the node rejected the client certificate.
 	certRejected bool
+	// isStarting is true if the node waits to bootstrap, join or restore.
+	isStarting bool
 	// isCanceled is true if the caller ended an open stream, which is no failure of the node.
 	isCanceled bool
 	// isInterrupted is true if the client ended the attempt before a response, for example at a timeout.
@@ -399,7 +401,10 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 			}
 			if (status == http.StatusRequestTimeout || status >= 500) && !t.request.isUnsupported(rejection) {
 				return nil, &attemptError{
-					why: fmt.Sprintf("%s: %s", t.endpoint, rejection.Detail), notApplied: rejection.Outcome == "not_done"}
+					why:        fmt.Sprintf("%s: %s", t.endpoint, rejection.Detail),
+					notApplied: rejection.Outcome == "not_done",
+					isStarting: rejection.Fields["starting"] == true,
+				}
 			}
 			idToken := t.nodes.credentials.idToken
 			if idToken != nil && rejection.authError() == jwtExpired {

@@ -298,6 +298,8 @@ type retryState struct {
 	// last is the most recent failure.
 	last         *attemptError
 	certRejected string
+	// starting is the last response of a starting node. A failure of another node must not hide it.
+	starting *attemptError
 	// wrongEndpoints counts the consecutive failures that indicate a wrong endpoint.
 	wrongEndpoints int
 	// sendsUntil, if set, is the time after which no attempt starts. The deadline would interrupt a
@@ -423,6 +425,9 @@ func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error
 		return nil, done.err
 	}
 	s.last = failure
+	if failure.isStarting {
+		s.starting = failure
+	}
 	if s.call.changeClusterIfReplaced(s.attempts); s.call.endReason() != nil {
 		return nil, s.failure()
 	}
@@ -477,7 +482,7 @@ func (s *retryState) failure() error {
 		return reason
 	}
 
-	last := *s.last
+	last := s.last.withStarting(s.starting)
 	if hint := s.call.binding.quorumHint.text(); hint != "" && !last.isOutOfDescriptors {
 		last.why = hint + "; " + last.why
 	}
@@ -488,6 +493,15 @@ func (s *retryState) failure() error {
 		return unknownOutcome(last.why)
 	}
 	return s.nodes.unreachable(&last)
+}
+
+// withStarting returns a copy of the failure that includes the response of a starting node, if any.
+func (f *attemptError) withStarting(starting *attemptError) attemptError {
+	merged := *f
+	if starting != nil && starting != f {
+		merged.why, merged.isStarting = starting.why+"; "+f.why, true
+	}
+	return merged
 }
 
 func unknownOutcome(why string) error {
@@ -507,6 +521,10 @@ func (n *nodes) unreachable(last *attemptError) error {
 		if !strings.Contains(why, failure) {
 			why += "; " + failure
 		}
+	}
+	if last.isStarting {
+		// The endpoints are right, and the node's reason says what it waits for.
+		return errorf(ErrUnreachable, "no node served the request in time (%s)", why)
 	}
 	return errorf(ErrUnreachable, "no node served the request in time (%s); check %s, and that "+
 		"the cluster is running and has a quorum", why, suspects)
@@ -546,7 +564,7 @@ func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, err
 		}(endpoint)
 	}
 	var replies []*reply
-	var failure *attemptError
+	var failure, starting *attemptError
 	for range n.settings.endpoints {
 		done := <-results
 		c.recordForeign(done)
@@ -557,6 +575,8 @@ func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, err
 			time.AfterFunc(lookupWait, stopLookups)
 		case !errors.As(done.err, &failure):
 			return nil, done.err
+		case failure.isStarting:
+			starting = failure
 		}
 	}
 	if len(replies) > 0 {
@@ -566,5 +586,6 @@ func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, err
 	if reason := c.endReason(); reason != nil {
 		return nil, reason
 	}
-	return nil, n.unreachable(failure)
+	last := failure.withStarting(starting)
+	return nil, n.unreachable(&last)
 }

@@ -1,6 +1,7 @@
 package oarlock
 
 import (
+	"strings"
 	"testing"
 	"time"
 )
@@ -24,6 +25,26 @@ func TestFailedCallNamesLostQuorum(t *testing.T) {
 			client.timeout = timeout
 			_, err := client.Lock(ctx, "a")
 			wants(t, err, survivor.kind, survivor.text)
+		}
+	})
+}
+
+func TestFailedCallShowsReasonOfStartingNode(t *testing.T) {
+	starting := rejects(problem("not-ready", 503).with(fields{"starting": true, "detail": "waiting to bootstrap"}))
+	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		node := newNode(t, func(*received) responder { return starting })
+		for _, call := range []func(*Client) error{
+			func(client *Client) error { _, err := client.Lock(ctx, "a"); return err },
+			func(client *Client) error { _, err := client.Inspect(ctx, "a"); return err },
+			func(client *Client) error { _, err := client.Status(ctx); return err },
+		} {
+			client := newClient(t, refusing(t), node.endpoint, refusing(t))
+			client.timeout = timeout
+			err := call(client)
+			wants(t, err, ErrUnreachable, "waiting to bootstrap")
+			if strings.Contains(err.Error(), "check the endpoints") {
+				t.Fatalf("the advice does not apply: %v", err)
+			}
 		}
 	})
 }

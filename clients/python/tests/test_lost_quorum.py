@@ -1,4 +1,4 @@
-"""Messages when two nodes are down, and the third has no leader."""
+"""Messages when two nodes are down, and the third has no leader or is starting."""
 
 from __future__ import annotations
 
@@ -28,6 +28,15 @@ class LostQuorum(WithNodes):
             client = Client([survivor.endpoint, refusing(self), refusing(self)], timeout=timeout)
             with self.assertRaisesRegex(error, text):
                 client.lock("a").acquire()
+
+    @with_escalation(0.5, 3, 15)
+    def test_failed_call_shows_reason_of_starting_node(self, timeout: float) -> None:
+        reply = problem("not-ready", 503, starting=True, detail="waiting to bootstrap")
+        endpoints = [refusing(self), self.node(lambda _: reply).endpoint, refusing(self)]
+        for call in (lambda it: it.lock("a").acquire(), lambda it: it.inspect("a"), Client.status):
+            with self.assertRaisesRegex(Unreachable, "waiting to bootstrap") as caught:
+                call(Client(endpoints, timeout=timeout))
+            self.assertNotIn("check the endpoints", str(caught.exception))
 
     @with_escalation(1, 4, 15)
     def test_lost_lock_names_the_quorum(self, ttl: float) -> None:

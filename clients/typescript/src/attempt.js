@@ -71,13 +71,16 @@ const JWT_KEY_PENDING = "jwt-key-pending";
 class AttemptError extends Error {
   /**
    * @param {string} why
-   * @param {{ isForeign?: boolean, isLate?: boolean, isDone?: false | undefined }} what
+   * @param {{ isForeign?: boolean, isLate?: boolean, isStarting?: boolean,
+   *   isDone?: false | undefined }} what
    *   `isForeign`: the endpoint is probably not an oarlock node. `isLate`: the attempt timed out.
+   *   `isStarting`: the node waits to bootstrap, join or restore.
    *   `isDone`: false if the request was definitely not applied.
    */
-  constructor(why, { isForeign = false, isLate = false, isDone } = {}) {
+  constructor(why, { isForeign = false, isLate = false, isStarting = false, isDone } = {}) {
     super(why);
     this.isLate = isLate;
+    this.isStarting = isStarting;
     this.isForeign = isForeign;
     this.isDone = isDone;
   }
@@ -518,7 +521,7 @@ class Attempt {
           credentials.fallBack(credentials.settings);
         }
         if ((status === 408 || status >= 500) && !isUnsupported(this.#request, rejection)) {
-          throw new AttemptError(why, { isDone });
+          throw new AttemptError(why, { isDone, isStarting: data.starting === true });
         }
         const { idToken } = credentials;
         if (authError === JWT_EXPIRED && idToken !== undefined) {

@@ -499,8 +499,9 @@ class Nodes {
     }
     const replies = ended.flatMap(({ reply }) => reply === undefined ? [] : [reply.data]);
     if (replies.length === 0) {
-      const reasons = ended.map(({ error }) => /** @type {AttemptError} */ (error).message);
-      throw unreachable(reasons.join("; "), limit);
+      const errors = ended.map(({ error }) => /** @type {AttemptError} */ (error));
+      const why = errors.map((error) => error.message).join("; ");
+      throw unreachable(why, limit, errors.some((error) => error.isStarting));
     }
     return replies;
   }
@@ -649,6 +650,8 @@ class RetryState {
   #reasons = new Map();
   /** The last rejection by another cluster. A later error of the same endpoint must not hide it. */
   #wrongCluster = "";
+  /** The last response of a starting node, which a later error must not hide either. */
+  #startingReason = "";
 
   /**
    * @param {Nodes} nodes
@@ -752,6 +755,9 @@ class RetryState {
       this.#wrongCluster = error.message;
       this.#caller.onWrongCluster?.(error.message);
     }
+    if (error.isStarting) {
+      this.#startingReason = error.message;
+    }
     this.#foreign = error.isForeign ? this.#foreign + 1 : 0;
     if (error instanceof CertificateRejectedError) {
       this.#certificateError = error.message;
@@ -840,14 +846,16 @@ class RetryState {
    * @param {string} [lastReason] Replaces the reasons of the attempts.
    */
   failure(lastReason) {
-    const reasons = new Set([...this.#reasons.values(), this.#wrongCluster].filter(Boolean));
+    const reasons = new Set(
+      [this.#startingReason, ...this.#reasons.values(), this.#wrongCluster].filter(Boolean),
+    );
     const reason = lastReason ?? ([...reasons].join("; ") || "no node responded");
     const hint = this.#nodes.quorumHint.text;
     const why = this.#call.endReason || (hint ? `${hint}; ${reason}` : reason);
     if (this.isAmbiguous) {
       return unknownOutcome(why);
     }
-    return unreachable(why, clock.now() - this.#firstSentAt + clock.step);
+    return unreachable(why, clock.now() - this.#firstSentAt + clock.step, !!this.#startingReason);
   }
 }
 
@@ -884,15 +892,16 @@ function unknownOutcome(why) {
 /**
  * @param {string} why
  * @param {number} [elapsed] The duration of the call in milliseconds.
+ * @param {boolean} [isStarting] Whether a node has responded that it is starting. The endpoints
+ *   are then right, and its reason says what it waits for.
  */
-function unreachable(why, elapsed = 0) {
+function unreachable(why, elapsed = 0, isStarting = false) {
   const exhaustion = exhaustionWithin(elapsed);
-  return new Unreachable(
-    exhaustion === undefined
-      ? `no node served the request in time (${why}); check the endpoints, and that the nodes ` +
-        "are running and have a quorum"
-      : `cannot connect to the cluster: ${exhaustion} (${why})`,
-  );
+  if (exhaustion !== undefined) {
+    return new Unreachable(`cannot connect to the cluster: ${exhaustion} (${why})`);
+  }
+  const advice = "; check the endpoints, and that the nodes are running and have a quorum";
+  return new Unreachable(`no node served the request in time (${why})${isStarting ? "" : advice}`);
 }
 
 module.exports = { isInconclusive, longer, Nodes, unknownOutcome, unreachable };

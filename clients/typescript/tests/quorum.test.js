@@ -1,4 +1,4 @@
-// Messages when two nodes are down, and the third has no leader.
+// Messages when two nodes are down, and the third has no leader or is starting.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -23,6 +23,19 @@ test("failed call names a lost quorum", async (t) => {
       const error = await new Client({ endpoints, timeout }).acquire("a").catch((error) => error);
       assert.ok(error instanceof kind, error);
       assert.match(error.message, message);
+    }
+  });
+});
+
+test("failed call shows the reason of a starting node", async (t) => {
+  const reply = problem("not-ready", 503, { starting: true, detail: "waiting to bootstrap" });
+  await withEscalation([0.3, 3, 30], async (timeout) => {
+    const endpoints = await endpointsWith(t, await start(t, () => reply));
+    for (const call of [(it) => it.acquire("a"), (it) => it.inspect("a"), (it) => it.status()]) {
+      const error = await call(new Client({ endpoints, timeout })).catch((error) => error);
+      assert.ok(error instanceof Unreachable, error);
+      assert.match(error.message, /waiting to bootstrap/);
+      assert.doesNotMatch(error.message, /check the endpoints/);
     }
   });
 });

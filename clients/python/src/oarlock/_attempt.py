@@ -24,6 +24,7 @@ from ._connections import (
     Connections,
     DeadlineError,
     ExhaustedError,
+    StartingError,
     within,
 )
 from ._dial import proxy_rejection
@@ -488,7 +489,8 @@ class Attempt:
                     # That also applies if the client has got a newer JWT of the same key meanwhile.
                     credentials.fall_back(credentials.settings)
                 if (status == 408 or status >= 500) and not is_unsupported:
-                    raise AttemptError(why, ambiguous=ambiguous)
+                    failure = StartingError if data.get("starting") is True else AttemptError
+                    raise failure(why, ambiguous=ambiguous)
                 if auth_error == JWT_EXPIRED and credentials.settings.source.id_token:
                     # A new ID token may arrive before the deadline. Any other 401 is final.
                     credentials.id_token_rejected.set()

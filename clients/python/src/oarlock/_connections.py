@@ -42,6 +42,10 @@ class AttemptError(Exception):
         self.ambiguous = ambiguous
 
 
+class StartingError(AttemptError):
+    """The node waits to bootstrap, join or restore."""
+
+
 class CertificateRejectedError(AttemptError):
     """The node rejected the client certificate, and therefore did not read the request."""
 

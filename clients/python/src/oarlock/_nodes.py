@@ -48,6 +48,7 @@ from ._connections import (
     Connections,
     DeadlineError,
     ExhaustedError,
+    StartingError,
     wait_for_node,
     within,
 )
@@ -461,10 +462,11 @@ class Nodes:
         if all(isinstance(failed, WrongClusterError) for failed in found):
             # Only retries reach the other addresses of a name, or find a replaced cluster.
             return [await self.send(request, call)]
-        why = str(found[0])
         if isinstance(found[0], ExhaustedError):
-            raise Unreachable(why)
-        raise Unreachable(_unreachable(self.with_last_rejection(why)))
+            raise Unreachable(str(found[0]))
+        starting = [failed for failed in found if isinstance(failed, StartingError)]
+        why = self.with_last_rejection(str((starting or found)[0]))
+        raise Unreachable(_unreachable(why, is_starting=bool(starting)))
 
     def with_last_rejection(self, why: str) -> str:
         """Adds a response of another cluster to a reason, since a later failure would hide it."""
@@ -552,6 +554,8 @@ class _RetryState:
         self._why = _NO_RESPONSE
         self._is_exhausted = False
         self._certificate_error = ""
+        #: The last response of a starting node. A failure of another node must not hide it.
+        self._starting_reason = ""
         #: The number of consecutive responses that were not from a node.
         self._not_from_node = 0
         self._rate_backoff = RateBackoff()
@@ -625,6 +629,8 @@ class _RetryState:
             self._not_from_node = self._not_from_node + 1 if failed.not_a_node else 0
             if isinstance(failed, CertificateRejectedError):
                 self._certificate_error = str(failed)
+            if isinstance(failed, StartingError):
+                self._starting_reason = str(failed)
         except SettingsError as error:
             raise self.failure(str(error)) if self.is_ambiguous else error from None
         except Refused as rejected:
@@ -710,6 +716,8 @@ class _RetryState:
     def failure(self, why: str = "") -> OarlockError:
         """Returns the error for a call that got no definite response."""
         why = self._nodes.with_last_rejection(why or self._why)
+        if self._starting_reason not in why:
+            why = f"{self._starting_reason}; {why}"
         if (hint := self._nodes.connections.quorum_hint.text) and not self._is_exhausted:
             why = f"{hint}; {why}"
         if self.is_ambiguous:
@@ -719,11 +727,14 @@ class _RetryState:
             )
         if (problem := self._nodes.connections.lookup_problem()) and "DNS lookup" not in why:
             why = f"{why}; {problem}"
-        return Unreachable(why if self._is_exhausted else _unreachable(why))
+        if self._is_exhausted:
+            return Unreachable(why)
+        return Unreachable(_unreachable(why, is_starting=bool(self._starting_reason)))
 
 
-def _unreachable(why: str) -> str:
-    return (
-        f"no node served the request in time ({why}); check the endpoints, and that the nodes are "
-        "running and have a quorum"
-    )
+def _unreachable(why: str, *, is_starting: bool = False) -> str:
+    message = f"no node served the request in time ({why})"
+    if is_starting:
+        # The endpoints are right, and the node's reason says what it waits for.
+        return message
+    return f"{message}; check the endpoints, and that the nodes are running and have a quorum"
