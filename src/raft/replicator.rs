@@ -203,17 +203,19 @@ impl RaftReplicator {
 
     /// Records a status message from the leader, which bounds the age of this node's state.
     pub fn receive_beacon(&self, beacon: Beacon) {
-        let (sender, term) = (beacon.leader_id, beacon.term);
-        lock(&self.staleness_tracker).receive_beacon(beacon, clock::now());
-
         // Raft reports no new leader until this node's vote is synced, which a hung disk prevents.
-        // Forwarding needs no disk, so it goes by the beacon meanwhile.
-        if *self.is_saving_vote.borrow() {
+        // Forwarding needs no disk, so it goes by the beacons meanwhile.
+        if *self.is_saving_vote.borrow() && self.hung_disk.is_hung() {
             self.leadership.send_if_modified(|known| {
-                let is_news = !known.serving_here && term >= known.term;
-                is_news && known.leader_id.replace(sender) != Some(sender)
+                let is_newer = !known.serving_here && beacon.term > known.term;
+                if is_newer {
+                    known.leader_id = Some(beacon.leader_id);
+                    known.term = beacon.term;
+                }
+                is_newer
             });
         }
+        lock(&self.staleness_tracker).receive_beacon(beacon, clock::now());
     }
 
     /// Returns the latest lease time that this node has seen, which approximates the cluster's age.

@@ -102,6 +102,7 @@ impl StallDetector {
 
         // Start or continue the wait for the pending commit.
         let PendingCommit { applied_index, needs_snapshot } = pending?;
+        let recent_latency = self.recent_latency(now);
         let new_wait = CommitWait { applied_index, since: now, unexplained_since: now };
         let wait = self.wait.get_or_insert(new_wait);
         if needs_snapshot {
@@ -109,12 +110,7 @@ impl StallDetector {
         }
 
         // Slow disks raise the threshold, because another leader would be no faster.
-        let mut disk_wait = vote_sync_time;
-        if let Some((latency, measured_at)) = self.latency
-            && now - measured_at < LATENCY_RETENTION
-        {
-            disk_wait = disk_wait.max(latency);
-        }
+        let disk_wait = vote_sync_time.max(recent_latency);
         let threshold = threshold_min + 2 * disk_wait.min(DISK_WAIT_MAX);
         let waited = now - wait.since;
         if waited < threshold {
@@ -131,6 +127,20 @@ impl StallDetector {
         // down if it is `overdue` for too long.
         self.last_stalled_at = Some(now);
         Some(Stall::Unexplained { overdue })
+    }
+
+    /// Returns the duration of the previous wait for a commit, or zero if none is recent.
+    fn recent_latency(&self, now: Instant) -> Duration {
+        match self.latency {
+            Some((latency, measured_at)) if now - measured_at < LATENCY_RETENTION => latency,
+            Some(_) | None => Duration::ZERO,
+        }
+    }
+
+    /// Returns the longer of the previous and the current wait for a commit.
+    pub(super) fn commit_time(&self, now: Instant) -> Duration {
+        let current_wait = self.wait.map(|wait| now - wait.since);
+        self.recent_latency(now).max(current_wait.unwrap_or_default())
     }
 
     /// Ends the current stall, because this node no longer leads.

@@ -32,8 +32,14 @@ impl RaftReplicator {
         candidates.iter().map(|member| member.id).collect()
     }
 
-    /// Returns a successor that can be elected without the vote of this node, if there is one.
+    /// Returns a successor that can be elected quickly and without the vote of this node, if there is
+    /// one.
     pub async fn independent_successor(&self) -> Option<NodeId> {
+        // An election takes about seven commits' time, in which nothing is renewed.
+        if lock(&self.stall_detector).commit_time(clock::timer_now()) > self.leader_lease / 2 {
+            return None;
+        }
+
         let successors = self.successors();
         let quorum = self.voter_ids().len() / 2 + 1;
         for &candidate in &successors {

@@ -76,6 +76,21 @@ fn leader_does_not_hand_over_to_a_follower_that_needs_its_vote() {
 
 #[test]
 #[ignore = "slow: a disk counts as hung after 10 s"]
+fn leader_does_not_hand_over_to_followers_with_slow_disks() {
+    let disks = Disks::start();
+    let leader = disks.cluster.leader(None);
+    // That is more than half of the leader lease.
+    (1..=3).for_each(|id| disks.set_sync_ms(id, if id == leader { "1000000000" } else { "4000" }));
+    assert_eq!(disks.cluster.acquire("before", BODY).status, 200);
+
+    disks.wait_for_log(leader, "the disk of this node is hung");
+    (1..=3).for_each(|id| disks.set_sync_ms(id, "0"));
+    disks.wait_for_log(leader, "completes syncs again");
+    assert!(!disks.cluster.log(leader).contains("transferring leadership"));
+}
+
+#[test]
+#[ignore = "slow: a disk counts as hung after 10 s"]
 fn leader_does_not_hand_over_if_all_disks_hang() {
     let disks = Disks::start();
     let cluster = &disks.cluster;
