@@ -2,7 +2,8 @@
 //!
 //! A short timeout replaces a dead connection quickly, for example after a partition has healed. But
 //! a follower responds only after it has synced, and a timeout below its sync time would discard
-//! every response. So the timeout follows the follower's recent response times.
+//! every response. So the timeout follows the follower's recent response times. A disk can also slow
+//! down suddenly, so the leader waits for up to [`TIMEOUT_MAX`] while the follower responds to pings.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use oarlock_storage::mutex::lock;
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Pings end a connection that is silent for this long in any case.
-const TIMEOUT_MAX: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// The adaptive time for which the Raft leader waits for one follower's response to an append
 /// before it reconnects.

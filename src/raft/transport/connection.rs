@@ -21,7 +21,7 @@ use oarlock_storage::mutex::lock;
 use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::clock;
 use crate::transport::frame::{self, FrameReader, FramedStream};
@@ -65,8 +65,15 @@ pub(super) struct PeerConnection {
     peer: NodeId,
     frames: mpsc::Sender<Vec<u8>>,
     inflight: InflightRequests,
-    round_trips: Arc<Mutex<VecDeque<Duration>>>,
+    pongs: Arc<Mutex<Pongs>>,
     task: Arc<TaskGuard>,
+}
+
+/// The responses to the pings of one connection.
+#[derive(Default)]
+struct Pongs {
+    round_trips: VecDeque<Duration>,
+    last_at: Option<Instant>,
 }
 
 /// Aborts a background task of a peer connection when dropped, so that the task does not outlive
@@ -96,12 +103,13 @@ impl PeerConnection {
         // delay of this link. Only then can it tell whether a request arrives late.
         ping(&timed_ids, &frames);
 
-        let round_trips = Arc::<Mutex<VecDeque<Duration>>>::default();
+        let pongs = Arc::<Mutex<Pongs>>::default();
         let on_pong = {
-            let (timed_ids, round_trips) = (Arc::clone(&timed_ids), Arc::clone(&round_trips));
+            let (timed_ids, pongs) = (Arc::clone(&timed_ids), Arc::clone(&pongs));
             move |id| {
                 reachability.note_activity(peer);
-                let mut round_trips = lock(&round_trips);
+                let Pongs { round_trips, last_at } = &mut *lock(&pongs);
+                *last_at = Some(clock::timer_now());
                 round_trips.extend(timed_ids.age_of(id));
                 if round_trips.len() > ROUND_TRIPS_MAX {
                     round_trips.pop_front();
@@ -130,7 +138,7 @@ impl PeerConnection {
                 }
             }
         });
-        Self { peer, frames, inflight, round_trips, task: Arc::new(TaskGuard(task.abort_handle())) }
+        Self { peer, frames, inflight, pongs, task: Arc::new(TaskGuard(task.abort_handle())) }
     }
 
     /// Queues the frame of the request `id`. If this fails or is cancelled, nothing was sent. The
@@ -173,7 +181,13 @@ impl PeerConnection {
 
     /// Returns the round trips of the latest pings, oldest first.
     pub(super) fn round_trips(&self) -> Vec<Duration> {
-        lock(&self.round_trips).iter().copied().collect()
+        lock(&self.pongs).round_trips.iter().copied().collect()
+    }
+
+    /// Returns the time at which the peer will have missed a ping, unless it responds before. Returns
+    /// `None` if it has not responded to any.
+    pub(super) fn alive_until(&self) -> Option<Instant> {
+        lock(&self.pongs).last_at.map(|last_at| last_at + 2 * PING_INTERVAL)
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -33,6 +33,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock;
 use crate::transport::append_pacing::AppendPacer;
+use crate::transport::append_timeout;
 use crate::transport::channel::PeerChannel;
 use crate::transport::connection::PendingResponse;
 use crate::transport::local_node::LocalNode;
@@ -246,14 +247,24 @@ where
         let is_idle = self.inflight.is_empty();
 
         // The timeout runs from the last response, because an append also waits for earlier ones.
-        let expires_at = self.progress_at + self.deadline();
+        let mut expires_at = self.progress_at + self.deadline();
+        let expires_at_latest = self.progress_at + append_timeout::TIMEOUT_MAX;
         let next_response = async {
             let Some(oldest) = self.inflight.front_mut() else {
                 return std::future::pending().await;
             };
-            match timeout_at(expires_at, oldest.response.wait()).await {
-                Ok(response) => response,
-                Err(_) => Err(io::ErrorKind::TimedOut.into()),
+            loop {
+                if let Ok(response) = timeout_at(expires_at, oldest.response.wait()).await {
+                    return response;
+                }
+
+                // If pings succeed, the disk is slow. A retry would carry all newer entries too, and
+                // so need a further sync each time.
+                let alive_until = oldest.response.connection.alive_until();
+                match alive_until.map(|until| until.min(expires_at_latest)) {
+                    Some(until) if until > expires_at => expires_at = until,
+                    Some(_) | None => return Err(io::ErrorKind::TimedOut.into()),
+                }
             }
         };
 

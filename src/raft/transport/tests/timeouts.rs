@@ -269,6 +269,29 @@ async fn vote_request_waits_while_pings_succeed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn append_waits_for_the_longest_timeout_while_pings_succeed() {
+    let (peers, mut far) = node();
+    let mut network = factory(peers).new_client(2, &member(2)).await;
+    let begun = Instant::now();
+    let follower = tokio::spawn(async move {
+        let (_, mut reader) = welcome(&mut far).await;
+        while let Ok((id, request)) = reader.next::<Request>(KIND_REQUEST).await {
+            if matches!(request, Request::Ping) {
+                let frame = wire::response(id, &Response::Pong);
+                let _closed_at_the_end = reader.stream_mut().write_all(&frame).await;
+            }
+        }
+    });
+
+    let option = RPCOption::new(Duration::from_millis(100));
+    let responses = network.stream_append(stream::iter([append(1)]), option).await;
+    let responses: Vec<_> = responses.expect("the stream opens").collect().await;
+    assert!(matches!(responses.as_slice(), [Err(RPCError::Timeout(_))]), "{responses:?}");
+    assert_eq!(after(begun).as_secs(), 10);
+    follower.abort();
+}
+
+#[tokio::test(start_paused = true)]
 async fn stalled_append_stream_closes_connection() {
     let (peers, mut far) = node();
     let mut network = factory(peers).new_client(2, &member(2)).await;
