@@ -308,8 +308,16 @@ class SharedStreak(WithClusters):
 
 
 class Change(WithClusters):
-    @with_escalation(*TIMEOUTS)
-    def test_change_ends_all_that_began_before(self, timeout: float) -> None:
+    def change_cluster(self, endpoint: str) -> None:
+        """Makes calls with growing timeouts, until one has been rejected for long enough."""
+        for timeout in TIMEOUTS:
+            with self.assertRaises(Unreachable) as raised:
+                Client(endpoint, timeout=timeout).inspect("a")
+            if CHANGED in str(raised.exception):
+                return
+        self.fail(raised.exception)
+
+    def test_change_ends_all_that_began_before(self) -> None:
         def busy(request: ReceivedRequest) -> Reply:
             if "watch" in request.path:
                 return events(then="hang")
@@ -336,8 +344,7 @@ class Change(WithClusters):
             eventually("a request in flight", lambda: node.requests("POST", "slow"))
 
             node.handler = member(OTHER)
-            impatient = Client(node.endpoint, timeout=timeout)
-            self.assertRaisesRegex(Unreachable, CHANGED, impatient.inspect, "a")
+            self.change_cluster(node.endpoint)
             for call in (queued, slow):
                 self.assertRaisesRegex(UnknownOutcome, CHANGED, call.result, TEST_TIMEOUT)
             for call in local:

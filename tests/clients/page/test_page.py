@@ -522,7 +522,9 @@ class Locks(Page):
 
 class AccessTokens(Page):
     def use(self, secret: str) -> None:
-        self.browser.click("#sign-in")
+        # The header changes when a token ends, so a click at the button's position could miss it.
+        self.browser.until("document.getElementById('sign-in').checkVisibility()")
+        self.browser.evaluate("document.getElementById('sign-in').click()")
         self.enter({"secret": secret})
 
     def assert_nothing_hidden(self) -> None:
