@@ -16,12 +16,14 @@
 groups:
   - name: oarlock-locks
     rules:
-      # The history of a busy cluster can forget a success before the period is over, and no node
-      # responds during an outage. Prometheus therefore remembers the value.
+      # The history of a busy cluster can forget a success before the period is over, a restore
+      # returns to an older one, and no node responds during an outage. Prometheus therefore remembers
+      # the latest value. It ignores one that is more than 5 minutes in the future, because a wrong
+      # clock would otherwise silence the alert until that time.
       - record: lock:oarlock_lock_last_success_timestamp_seconds:max
         expr: >-
-          (max by (cluster, namespace, lock) (oarlock_lock_last_success_timestamp_seconds)
-          or last_over_time(lock:oarlock_lock_last_success_timestamp_seconds:max[1d]))
+          max by (cluster, namespace, lock) (oarlock_lock_last_success_timestamp_seconds <= time() + 300
+          or last_over_time(lock:oarlock_lock_last_success_timestamp_seconds:max[1d]) <= time() + 300)
           and on (cluster, namespace, lock) oarlock_expected_success_seconds
       - alert: OarlockJobOverdue
         expr: >-

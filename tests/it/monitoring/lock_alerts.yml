@@ -14,6 +14,43 @@ tests:
         eval_time: 64m
         exp_samples: [{labels: '{alertname="OarlockJobOverdue",lock="job"}', value: 1}]
 
+  - name: a restore does not take back a success
+    interval: 1m
+    input_series:
+      - {series: 'oarlock_expected_success_seconds{lock="job"}', values: 3600x130}
+      # The job succeeds at 0 and at 50 min. The restore at 70 min returns to the first success.
+      - {series: 'oarlock_lock_last_success_timestamp_seconds{lock="job",instance="1"}', values: 0x49 3000x19 0x60}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 109m, exp_samples: []}
+      - expr: *firing
+        eval_time: 114m
+        exp_samples: [{labels: '{alertname="OarlockJobOverdue",lock="job"}', value: 1}]
+
+  - name: a success in the future does not silence the alert
+    interval: 1m
+    input_series:
+      - {series: 'oarlock_expected_success_seconds{lock="corrected"}', values: 3600x90}
+      - {series: 'oarlock_expected_success_seconds{lock="reported"}', values: 3600x90}
+      # A leader's clock is a year ahead. Only one job succeeds again after its correction, at 10 min.
+      - {series: 'oarlock_lock_last_success_timestamp_seconds{lock="corrected"}', values: 31536000x9 600x80}
+      - {series: 'oarlock_lock_last_success_timestamp_seconds{lock="reported"}', values: 0x9 31536000x80}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 59m, exp_samples: []}
+      - expr: *firing
+        eval_time: 74m
+        exp_samples:
+          - {labels: '{alertname="OarlockJobOverdue",lock="corrected"}', value: 1}
+          - {labels: '{alertname="OarlockJobOverdue",lock="reported"}', value: 1}
+
+  - name: a job is not overdue if the clock of the cluster is a little ahead
+    interval: 1m
+    input_series:
+      - {series: 'oarlock_expected_success_seconds{lock="job"}', values: 180x20}
+      # The job succeeds every minute, and the clock is 90 s ahead.
+      - {series: 'oarlock_lock_last_success_timestamp_seconds{lock="job"}', values: 90+60x20}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 10m, exp_samples: []}
+
   - name: only the lock with an expectation is held for too long
     interval: 1m
     input_series:
