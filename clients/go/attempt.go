@@ -209,6 +209,10 @@ func (t *attempt) withCredentials(send func() (*reply, error)) (*reply, error) {
 			hasChanged = t.nodes.credentials.fallBack(t.identity) || tokens.lastAccepted() != accepted
 		}
 		if !hasChanged {
+			var rejection *Refused
+			if mayRetry && t.identity.token == "" && errors.As(err, &rejection) {
+				rejection.emptyTokenPath = t.nodes.settings.tokenPath
+			}
 			return reply, err
 		}
 		t.recordAmbiguity(err)

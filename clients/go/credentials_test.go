@@ -243,3 +243,14 @@ func TestRotatedCertificateIsPresented(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+func TestRejectionNamesEmptyTokenFile(t *testing.T) {
+	known := newTokens(t, healthy)
+	replace(t, known.path, "\n")
+	for _, wait := range []time.Duration{0, time.Minute} {
+		_, err := known.client(t).Lock(ctx, "a", Wait(wait))
+		if !isUnauthenticated(err) || !strings.Contains(err.Error(), known.path+" is empty") {
+			t.Fatal(err)
+		}
+	}
+}

@@ -125,6 +125,8 @@ type Refused struct {
 	queueEntryLost bool
 	// isStale is true if Holders and Why date from an earlier request of a local waiter.
 	isStale bool
+	// emptyTokenPath is the token file, if the request had no token because that file is empty.
+	emptyTokenPath string
 }
 
 // parseRejection decodes the body of an error response.
@@ -163,6 +165,8 @@ func (r *Refused) Error() string {
 	case r.Type == typeWaitTimeout && r.Why.Text != "":
 		detail = fmt.Sprintf(
 			"timed out waiting for lock `%s`: %s; increase Wait, or retry later", r.Lock, r.Why.Text)
+	case r.Type == typeUnauthenticated && r.emptyTokenPath != "":
+		detail = fmt.Sprintf("the cluster requires an access token, but %s is empty", r.emptyTokenPath)
 	case r.Type == typeUnauthenticated:
 		detail += " (set Token or OARLOCK_ACCESS_TOKEN, or Cert and Key)"
 	}

@@ -3,6 +3,7 @@ package oarlock
 import (
 	"context"
 	"errors"
+	"os/exec"
 	"reflect"
 	"strings"
 	"sync/atomic"
@@ -44,6 +45,22 @@ func TestDefaultOwnerOmitsTheUserWithAFixedToken(t *testing.T) {
 		if owner := node.requests("POST", "/locks/a")[0].body["owner"].(string); !strings.HasPrefix(owner, want) {
 			t.Fatal(owner)
 		}
+	}
+}
+
+func TestDefaultOwnerUsesTheAccountWithoutVariables(t *testing.T) {
+	for _, variable := range []string{"USER", "USERNAME", "LOGNAME"} {
+		t.Setenv(variable, "")
+	}
+	account, err := exec.Command("id", "-un").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	node := newNode(t, healthy)
+	mustLock(t, newClient(t, node.endpoint))
+	owner := node.requests("POST", "/locks/a")[0].body["owner"].(string)
+	if !strings.HasPrefix(owner, strings.TrimSpace(string(account))+"@") {
+		t.Fatal(owner)
 	}
 }
 

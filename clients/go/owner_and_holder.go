@@ -3,6 +3,7 @@ package oarlock
 import (
 	"fmt"
 	"os"
+	"os/user"
 	"strings"
 	"unicode/utf8"
 )
@@ -92,7 +93,7 @@ type requesterFields struct {
 }
 
 func (r requester) fields(metadata map[string]string) requesterFields {
-	user, host := userAndHost()
+	user, host := userName(), hostName()
 	if r.holder == "" {
 		if r.hasFixedToken {
 			user = ""
@@ -113,19 +114,23 @@ func (r requester) fields(metadata map[string]string) requesterFields {
 	return named
 }
 
-func userAndHost() (user, host string) {
-	// cron sets only LOGNAME.
+func userName() string {
+	// cron sets only LOGNAME, and a container may set no variable.
 	for _, variable := range []string{"USER", "USERNAME", "LOGNAME"} {
-		if user == "" {
-			user = os.Getenv(variable)
+		if name := os.Getenv(variable); name != "" {
+			return name
 		}
 	}
-	if user == "" {
-		user = "oarlock"
+	if account, err := user.Current(); err == nil && account.Username != "" {
+		return account.Username
 	}
+	return "oarlock"
+}
+
+func hostName() string {
 	host, err := os.Hostname()
 	if err != nil {
-		host = "unknown"
+		return "unknown"
 	}
-	return user, host
+	return host
 }

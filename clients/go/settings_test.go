@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
+	"log"
 	"math/big"
 	"net"
 	"os"
@@ -31,6 +32,22 @@ func written(t testing.TB, text string) string {
 		t.Fatal(err)
 	}
 	return path
+}
+
+func TestIgnoredEndpointVariableCausesWarning(t *testing.T) {
+	for _, one := range []struct {
+		option []string
+		plural string
+		warns  bool
+	}{{nil, "", true}, {nil, "b:2", true}, {nil, "a:1", false}, {[]string{"a:1"}, "", false}} {
+		variables := map[string]string{"OARLOCK_ENDPOINT": "a:1", "OARLOCK_ENDPOINTS": one.plural}
+		var logged strings.Builder
+		options := Options{Endpoints: one.option, ErrorLog: log.New(&logged, "", 0)}
+		_, err := newWithVariables(options, func(name string) string { return variables[name] })
+		if err != nil || strings.Contains(logged.String(), "OARLOCK_ENDPOINT is ignored") != one.warns {
+			t.Fatal(one, err, logged.String())
+		}
+	}
 }
 
 func TestEndpointsAreParsedLeniently(t *testing.T) {

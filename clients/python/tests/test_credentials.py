@@ -102,6 +102,15 @@ class Tokens(WithFiles):
         renewals = node.requests("POST", "renew")
         return len([it for it in renewals if it.headers.get("authorization") == bearer])
 
+    def test_rejection_names_empty_token_file(self) -> None:
+        path = self.file("token", "\n")
+        client = Client(self.node(self.handler).endpoint)
+        for wait in (0, 60):
+            with self.assertRaises(Refused) as raised, client.lock("a", wait=wait):
+                pass
+            self.assertIn(f"{path} is empty", str(raised.exception))
+            self.assertEqual(raised.exception.type, "unauthenticated")
+
     @with_escalation(3, 12, 30)
     def test_lock_survives_token_rotation(self, ttl: float) -> None:
         node = self.node(self.handler)

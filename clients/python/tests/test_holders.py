@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import pwd
 import tempfile
 import unittest
 from collections import Counter
@@ -67,6 +68,10 @@ class Requests(unittest.TestCase):
     def test_default_owner_uses_logname(self) -> None:
         owner = self.sent({"USER": "", "USERNAME": "", "LOGNAME": "cron"})["owner"]
         self.assertRegex(owner, r"^cron@")
+
+    def test_default_owner_uses_account_without_variables(self) -> None:
+        owner = self.sent({"USER": "", "USERNAME": "", "LOGNAME": ""})["owner"]
+        self.assertEqual(owner.partition("@")[0], pwd.getpwuid(os.getuid()).pw_name)
 
     def test_invalid_holder_arguments_are_rejected_locally(self) -> None:
         client = Client(self.node.endpoint)

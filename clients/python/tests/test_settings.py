@@ -55,6 +55,14 @@ class Settings(unittest.TestCase):
             file.write(content)
         return path
 
+    def test_ignored_endpoint_variable_causes_warning(self) -> None:
+        with self.assertLogs("oarlock") as logs:
+            read("a:1", ENDPOINT="a:1")
+            read(ENDPOINT="a:1", ENDPOINTS="a:1")
+            read(ENDPOINT="a:1")
+        self.assertEqual(len(logs.output), 1)
+        self.assertIn("OARLOCK_ENDPOINT is ignored", logs.output[0])
+
     def test_clean_strips_bom_whitespace_and_quotes(self) -> None:
         for text in (
             "a b",

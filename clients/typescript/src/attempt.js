@@ -254,6 +254,11 @@ class Attempt {
           // its key. There is no fallback then, but a retry will succeed.
           hasChanged = credentials.fallBack(used) || credentials.tokens.accepted !== accepted;
         }
+        const { tokenFile } = used.source;
+        if (!hasChanged && isUnauthenticated && tokenFile && used.token === undefined) {
+          const message = `the cluster requires an access token, but ${tokenFile} is empty`;
+          throw new Refused(message, error.problem);
+        }
         if (!hasChanged || !isRejection) {
           throw error;
         }

@@ -5,7 +5,7 @@
 
 "use strict";
 
-const { hostname } = require("./builtins.js").os;
+const { hostname, userInfo } = require("./builtins.js").os;
 
 /**
  * @typedef {object} Identity
@@ -34,7 +34,7 @@ const NAME_KEY = "oarlock.as";
  */
 function identityFields(identity, metadata) {
   const { owner, as, held, isPersistent, isInherited, enclosing, hasFixedToken } = identity;
-  const user = process.env.USER || process.env.USERNAME || "oarlock";
+  const user = userName();
   if (as === undefined) {
     return {
       owner: owner ?? `${hasFixedToken ? "" : user}@${hostname()}:${process.pid}`,
@@ -50,6 +50,23 @@ function identityFields(identity, metadata) {
     enclosing: isInherited && enclosing?.length ? enclosing : undefined,
     metadata: { host: `${user}@${hostname()}`, ...metadata },
   };
+}
+
+/** @type {string | undefined} Read once, because that can need the network. */
+let account;
+
+/** Returns the user name. cron sets only `LOGNAME`, and a container may set no variable. */
+function userName() {
+  const { env } = process;
+  return env.USER || env.USERNAME || env.LOGNAME || (account ??= accountName());
+}
+
+function accountName() {
+  try {
+    return userInfo().username;
+  } catch {
+    return "oarlock";
+  }
 }
 
 /**

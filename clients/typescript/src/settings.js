@@ -13,6 +13,7 @@ const { SettingsError } = require("./errors.js");
 const { findJwts } = require("./jwt.js");
 const { MARKER, secureContext } = require("./pem.js");
 const { systemCertificates } = require("./trust.js");
+const { warn } = require("./warn.js");
 
 const DEFAULT_ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
 const ACCESS_TOKEN = /oarkey1-[0-9A-Za-z-]*/g;
@@ -127,9 +128,7 @@ function clean(text) {
  * @returns {Settings}
  */
 function readSettings(options, variables) {
-  const texts = endpointTexts(
-    options.endpoints ?? (clean(variables.OARLOCK_ENDPOINTS ?? "") || DEFAULT_ENDPOINTS),
-  );
+  const texts = endpointTexts(options.endpoints ?? endpointsOfEnvironment(variables));
   const ca = chosen(options.ca, "ca", variables.OARLOCK_CA);
   const cert = chosen(options.cert, "cert", variables.OARLOCK_CERT);
   const key = chosen(options.key, "key", variables.OARLOCK_KEY);
@@ -242,6 +241,15 @@ function clusterId({ cluster, endpoints }, variables) {
     );
   }
   return id?.toLowerCase();
+}
+
+/** @param {Variables} variables */
+function endpointsOfEnvironment(variables) {
+  const endpoints = clean(variables.OARLOCK_ENDPOINTS ?? "");
+  if (!["", endpoints].includes(clean(variables.OARLOCK_ENDPOINT ?? ""))) {
+    warn("OARLOCK_ENDPOINT is ignored; the variable is named OARLOCK_ENDPOINTS");
+  }
+  return endpoints || DEFAULT_ENDPOINTS;
 }
 
 /** @param {string | Iterable<string>} given */

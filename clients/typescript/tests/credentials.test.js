@@ -52,6 +52,17 @@ async function guarded(t) {
   return { client, good, node, renewals, write };
 }
 
+test("rejection names an empty token file", async (t) => {
+  const node = await start(t, () => problem("unauthenticated", 401));
+  const path = process.env.OARLOCK_TOKEN_FILE = folder(t)("token", "\n");
+  const client = new Client({ endpoints: node.endpoint });
+  delete process.env.OARLOCK_TOKEN_FILE;
+  const message = `the cluster requires an access token, but ${path} is empty`;
+  for (const wait of [0, 60]) {
+    await assert.rejects(client.acquire("a", { wait }), { code: "unauthenticated", message });
+  }
+});
+
 test("lock survives token rotation", async (t) => {
   await withEscalation([3, 30], async (ttl) => {
     const { client, good, renewals, write } = await guarded(t);

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import { userInfo } from "node:os";
 import { after, test } from "node:test";
 
 import { resend } from "../src/holder.js";
@@ -50,6 +51,17 @@ test("default owner omits the user with a fixed token", async (t) => {
   const node = await start(t);
   await clientWith({ OARLOCK_ACCESS_TOKEN: "oarkey1-a" }, node.endpoint).lock("a", nothing);
   assert.match(node.received[0].body.owner, /^@.+:\d+$/);
+});
+
+test("default owner uses LOGNAME, or else the account", async (t) => {
+  const node = await start(t);
+  const before = { ...process.env };
+  t.after(() => Object.assign(process.env, before));
+  for (const [LOGNAME, user] of [["cron", "cron"], ["", userInfo().username]]) {
+    Object.assign(process.env, { USER: "", USERNAME: "", LOGNAME });
+    await new Client({ endpoints: node.endpoint }).lock("a", nothing);
+    assert.equal(node.requests("POST", "/locks/a").at(-1).body.owner.split("@")[0], user);
+  }
 });
 
 test("option overrides its environment variable", async (t) => {

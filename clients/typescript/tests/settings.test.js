@@ -32,6 +32,15 @@ function addresses(options, variables) {
   return read(options, variables).endpoints.map(({ text }) => text);
 }
 
+test("ignored OARLOCK_ENDPOINT causes a warning", (t) => {
+  const { mock } = t.mock.method(process, "emitWarning", () => {});
+  read({ endpoints: "a:1" }, { ENDPOINT: "a:1" });
+  read({}, { ENDPOINT: "a:1", ENDPOINTS: "a:1" });
+  assert.equal(mock.callCount(), 0);
+  read({}, { ENDPOINT: "a:1" });
+  assert.match(mock.calls[0].arguments[0], /^OARLOCK_ENDPOINT is ignored/);
+});
+
 test("clean strips BOM, whitespace and quotes", () => {
   for (const text of ["a b", "\ufeffa b\r\n", " \ta b ", '"a b"', "'a b'\n", '" a b "']) {
     assert.equal(clean(text), "a b");

@@ -44,7 +44,7 @@ from ._rate import is_rate_limited
 from ._requests import Request
 from ._resolver import AddressList
 from ._send_gate import SendGate
-from ._settings import Endpoint
+from ._settings import Endpoint, Settings
 
 T = TypeVar("T")
 
@@ -339,6 +339,8 @@ class Attempt:
                     # fetched its key. There is no fallback then, but a retry will succeed.
                     is_outdated = credentials.tokens.accepted != accepted
                     has_changed = credentials.fall_back(used) or is_outdated
+                if not has_changed and isinstance(error, Refused):
+                    _raise_for_empty_token_file(error, used)
                 if not has_changed or not is_denied:
                     raise
                 if _has_unknown_outcome(error):
@@ -574,6 +576,16 @@ def _has_unknown_outcome(error: Exception) -> bool:
 def _is_unauthenticated(error: Exception) -> bool:
     """Returns whether the error is a rejection with status 401."""
     return isinstance(error, Refused) and error.problem.get("status") == 401
+
+
+def _raise_for_empty_token_file(error: Refused, used: Settings) -> None:
+    """Names the cause of a 401 if the token file is empty. Only the cluster shows that this is a
+    mistake, because it may not require tokens.
+    """
+    path = used.source.token_file
+    if error.type == "unauthenticated" and used.token is None and path is not None:
+        message = f"the cluster requires an access token, but {path} is empty"
+        raise Refused(message, error.problem) from None
 
 
 def _is_auth_error(error: Refused | AttemptError) -> bool:

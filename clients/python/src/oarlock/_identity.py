@@ -10,12 +10,17 @@ import functools
 import os
 import re
 import socket
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+if sys.platform != "win32":
+    import pwd
+
 #: The metadata key under which nodes store the holder name.
 NAME_KEY = "oarlock.as"
+_UNKNOWN_USER = "oarlock"
 
 
 @dataclass(frozen=True)
@@ -58,11 +63,20 @@ class Identity:
 
 
 def _user() -> str:
-    """Returns the user name. cron sets only `LOGNAME`."""
+    """Returns the user name. cron sets only `LOGNAME`, and a container may set no variable."""
     for variable in ("USER", "USERNAME", "LOGNAME"):
         if name := os.environ.get(variable):
             return _replace_invalid(name)
-    return "oarlock"
+    return _account(os.getuid()) if sys.platform != "win32" else _UNKNOWN_USER
+
+
+@functools.cache
+def _account(user_id: int) -> str:
+    """Returns the name of an account. It is read once, because that can need the network."""
+    try:
+        return _replace_invalid(pwd.getpwuid(user_id).pw_name)
+    except KeyError:
+        return _UNKNOWN_USER
 
 
 @functools.cache

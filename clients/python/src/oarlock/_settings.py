@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote
 
 from . import _clock, _jwt, _pem
 from ._errors import SettingsError
+from ._log import log
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420"
 _ACCESS_TOKEN = re.compile("oarkey1-[0-9A-Za-z-]*")
@@ -238,7 +239,7 @@ def read_settings(
     if cluster is not None or endpoints is None:
         cluster = chosen(cluster, "cluster", "OARLOCK_CLUSTER")
     if endpoints is None:
-        endpoints = clean(variables.get("OARLOCK_ENDPOINTS", "")) or DEFAULT_ENDPOINTS
+        endpoints = _endpoints_of_environment(variables)
     texts = _endpoint_texts(endpoints)
     ca, cert = chosen(ca, "ca", "OARLOCK_CA"), chosen(cert, "cert", "OARLOCK_CERT")
     key = chosen(key, "key", "OARLOCK_KEY")
@@ -283,6 +284,13 @@ def read_settings(
         cluster_id=None if cluster is None else _cluster_id(cluster, cluster_name),
     )
     return source.read()
+
+
+def _endpoints_of_environment(variables: Mapping[str, str]) -> str:
+    endpoints = clean(variables.get("OARLOCK_ENDPOINTS", ""))
+    if clean(variables.get("OARLOCK_ENDPOINT", "")) not in ("", endpoints):
+        log.warning("OARLOCK_ENDPOINT is ignored; the variable is named OARLOCK_ENDPOINTS")
+    return endpoints or DEFAULT_ENDPOINTS
 
 
 def _cluster_id(text: str, setting: str) -> str:
