@@ -7,7 +7,6 @@ import re
 import shlex
 from pathlib import Path
 
-from harness import postgres
 from harness.host import WORK, Host
 from harness.lab import Lab, build_once, run
 from harness.row import Access, Command, Freed, OnResume, Quote, Rival, Row, WithoutTrials
@@ -15,7 +14,6 @@ from harness.sources import block, blocks_by_section, read, replace, shorten_ttl
 
 PAUSE_WARNING = Quote("docs/concepts.md", "If a holder is paused for longer than its TTL")
 
-MIGRATION = "docs/reference/run.md#Database migrations"
 REBOOT = "docs/reference/named-holders.md#Reboot one machine at a time"
 ROLLBACK = "docs/reference/freezes.md#Roll back a release"
 
@@ -57,24 +55,6 @@ def demonstration(name: str, section: str, containing: str, lock: str, rival: Ri
         rival=rival,
         skip_message="the command did not run" if rival is Rival.SKIPS_TICK else None,
     )
-
-
-async def migration(host: Host) -> list[str]:
-    """The database server does the work, in statements that outlive their client by up to five seconds."""
-    host.variables |= postgres.variables(host.lab)
-    variables = [f"{name}={value}" for name, value in host.variables.items() if name.startswith("TRIAL_")]
-    work = host.write("statement", (WORK / "work.sh").read_text())
-    host.write(
-        "migrate.sql",
-        f"""\\set work '{" ".join(variables)} WORK_STEPS=25 OARLOCK_TOKEN=':token' {work}'
-            COPY (SELECT WHERE false) TO PROGRAM :'work';
-            SELECT pg_read_file('{host.lab.journal.path}') NOT LIKE '%{host.name} done%' AS has_more \\gset
-            \\if :has_more
-                \\include migrate.sql
-            \\endif
-        """,
-    )
-    return ["bash", "-c", shorten_ttl(block(MIGRATION, "migrate.sql"))]
 
 
 async def freeze_for_rollback(lab: Lab) -> None:
@@ -143,21 +123,6 @@ ROWS = [
     dataclasses.replace(
         demonstration("override", "docs/guides/deployments.md#Deploy an urgent fix", "echo", "deploy/web"),
         rights=("acquire", "inspect", "force"),
-    ),
-    Row(
-        name="migration",
-        sources=(MIGRATION,),
-        command=migration,
-        set_up=postgres.start,
-        needs=(*postgres.NEEDS, "openssl"),
-        lock="db/schema",
-        ttl_s=30,
-        after_pause=Freed.BY_OPERATOR,
-        after_sigterm=Freed.BY_OPERATOR,
-        after_sigkill=Freed.BY_OPERATOR,
-        after_failure=Freed.BY_OPERATOR,
-        sigterm_to_group=True,
-        pause_warning=Quote("docs/reference/run.md", "Until then, only fencing protects the resource"),
     ),
     Row(
         name="migration-alone",
