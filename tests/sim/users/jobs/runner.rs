@@ -215,7 +215,7 @@ impl JobRunner {
                 self.check_rejection(job, sent_at, wait);
             }
             Ok(Err(error)) => {
-                if is_not_applied(&error) {
+                if is_not_applied(&error) && !job.has_lost_its_jwt(&error) {
                     self.env.oracle().record_rejected_job(&job.owner);
                 }
                 self.env.oracle().check_error(sent_at, &error);
@@ -408,6 +408,14 @@ fn is_definite_rejection(error: &ClientError) -> bool {
 }
 
 impl Job {
+    /// Whether the nodes no longer accept the job's JWT. A client returns such a 401 even if an earlier
+    /// attempt got no response, and that attempt can hold the lock until its TTL expires; see "Retries"
+    /// in `docs/api/writing-a-client.md`.
+    fn has_lost_its_jwt(&self, error: &ClientError) -> bool {
+        self.jwt_expired_at.is_some()
+            && matches!(error, ClientError::Refused(problem) if problem.status == 401)
+    }
+
     fn request(&self, ttl_ms: u64) -> LockBuilder {
         // The default has the id of the real process, which differs between runs.
         let request = self.client.locks(self.locks.iter().copied());
