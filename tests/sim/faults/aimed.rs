@@ -16,11 +16,12 @@ use crate::net::CLIENT_HOSTS;
 use crate::random::Random;
 
 const PAUSE: &str = "aimed pause";
+const HICCUP: &str = "aimed hiccup";
 const CUT: &str = "aimed cut";
 const RESET: &str = "aimed reset";
 const CRASH: &str = "aimed crash";
 const HAND_OVER: &str = "aimed stop";
-pub(super) const KINDS: [&str; 5] = [PAUSE, CUT, RESET, CRASH, HAND_OVER];
+pub(super) const KINDS: [&str; 6] = [PAUSE, HICCUP, CUT, RESET, CRASH, HAND_OVER];
 
 /// A fault starts up to this long after the client has sent its request, which covers the request's
 /// way to the leader and back.
@@ -28,6 +29,9 @@ const DELAY_MS_MAX: u64 = 15;
 
 /// The range of the time between the end of one fault and the start of the next.
 const INTERVAL_MS: (u64, u64) = (300, 2_000);
+
+/// The range of the duration of a hiccup. A node notices most of these pauses, and few cause an election.
+const HICCUP_MS: (u64, u64) = (150, 500);
 
 /// What aimed faults wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +45,8 @@ pub(crate) enum Target {
 enum Obstacle {
     /// The node that receives the request pauses.
     ReceiverPauses,
+    /// It pauses only briefly, so that the client still waits for its response afterwards.
+    ReceiverHiccups,
     /// Another node pauses, which may be the leader.
     PeerPauses,
     /// The links from the receiver to its peers stall.
@@ -98,6 +104,12 @@ impl AimedFaults {
         Self { target, random, nodes, coverage, obstacles, next_at: 0 }
     }
 
+    /// Returns faults that only pause the receiver of a write for a short time.
+    pub(super) fn hiccups(random: Random, nodes: &[u64], coverage: &FaultCoverage) -> Self {
+        let obstacles = vec![Obstacle::ReceiverHiccups];
+        Self { obstacles, ..Self::new(Target::WriteOfUser, random, nodes, coverage) }
+    }
+
     /// Draws a fault for a request that was sent to `receiver` now, or for a step that this node
     /// has just taken, unless the last fault is too recent.
     pub(super) fn draw(&mut self, receiver: u64, now: u64) -> Option<(FaultId, Vec<TimedStep>)> {
@@ -106,7 +118,10 @@ impl AimedFaults {
         }
         let random = &mut self.random;
         let obstacle = *random.pick(&self.obstacles);
-        let is_delay = matches!(obstacle, Obstacle::ReceiverPauses | Obstacle::LinksStall);
+        let is_delay = matches!(
+            obstacle,
+            Obstacle::ReceiverPauses | Obstacle::ReceiverHiccups | Obstacle::LinksStall
+        );
         let is_immediate = random.per_mille(if is_delay { 600 } else { 200 });
         let at = if is_immediate { now } else { now + random.within(1, DELAY_MS_MAX) };
         let away_ms_max = *random.pick(&[1_500, 3_000, 7_000]);
@@ -119,6 +134,11 @@ impl AimedFaults {
         let survival = Survival::Synced;
         let (kind, start, end) = match obstacle {
             Obstacle::ReceiverPauses => pause(receiver),
+            Obstacle::ReceiverHiccups => {
+                (away_ms, interval_ms) =
+                    (random.within(HICCUP_MS.0, HICCUP_MS.1), interval_ms / 10);
+                (HICCUP, Step::Pause { node: receiver }, Some(Step::Resume { node: receiver }))
+            }
             Obstacle::PeerPauses => pause(*random.pick(&peers)),
             Obstacle::LinksStall => cut(peers.iter().map(|peer| (receiver, *peer)).collect()),
             Obstacle::ResponsesStall => cut(peers.iter().map(|peer| (*peer, receiver)).collect()),

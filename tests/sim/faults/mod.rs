@@ -300,6 +300,10 @@ pub(crate) fn plan(
         // A fault could keep a follower from canceling a write that waits at the leader.
         return plan;
     }
+    if users.is_some_and(|users| users.has(UserKind::Pipes)) {
+        plan.aimed = Some(AimedFaults::hiccups(random.fork(), nodes, coverage));
+        return plan;
+    }
 
     if users.is_some() && random.per_mille(AIMED_AT_WRITES_PER_MILLE) {
         plan.aimed = Some(AimedFaults::new(Target::WriteOfUser, random.fork(), nodes, coverage));

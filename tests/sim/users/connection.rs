@@ -77,7 +77,7 @@ impl Connection {
             balancer: balancer.clone(),
             timeout: Duration::from_millis(*random.pick(&env.timeouts_ms)),
             close_per_mille: *random.pick(&[0, 200, 1_000]),
-            half_close_per_mille: *random.pick(&[0, 0, 200, 700]),
+            half_close_per_mille: *random.pick(&env.half_close_rates),
             is_direct: random.per_mille(DIRECT_PER_MILLE),
             random: random.fork(),
             token: String::new(),

@@ -13,6 +13,10 @@ const PATIENT_TIMEOUT_MS: u64 = 30_000;
 /// The timeouts of clients beside a crowd. A plain write is faster, and one in the crowd is slower.
 const CROWD_TIMEOUTS_MS: [u64; 2] = [300, 500];
 
+/// The probabilities, per mille, with which a client half-closes its connection after a request.
+const HALF_CLOSE_RATES: [u64; 4] = [0, 0, 200, 700];
+const PIPE_HALF_CLOSE_RATE: u64 = 800;
+
 /// Probability, per mille, that a narrow run has values that are stored in several parts.
 const LARGE_VALUES_PER_MILLE: u64 = 150;
 
@@ -40,11 +44,17 @@ pub(crate) enum UserKind {
     Crowd,
     /// Clients that overwrite one Redis key.
     Overwriters,
+    /// Pollers that release by value. They and all other clients with one address pipe most requests
+    /// into `nc -N`, which half-closes the connection and waits for the response.
+    ///
+    /// The only faults are short stalls of the node that is about to read a write. That node takes the
+    /// half-close for a disconnect, but the client still reads the response, which has to be true.
+    Pipes,
 }
 
 impl UserKind {
     /// The kinds from which a seed chooses. Those with the most variants are listed more often.
-    const WEIGHTED: [Self; 12] = [
+    const WEIGHTED: [Self; 13] = [
         Self::Jobs,
         Self::Jobs,
         Self::Jobs,
@@ -57,6 +67,7 @@ impl UserKind {
         Self::Scripts,
         Self::Crowd,
         Self::Overwriters,
+        Self::Pipes,
     ];
 
     /// The kinds that expect no error under ordinary conditions.
@@ -77,6 +88,8 @@ pub(crate) struct UserMix {
     pub(crate) ordinary: Option<Conditions>,
     /// Each client with one address has one of these timeouts.
     pub(super) timeouts_ms: Vec<u64>,
+    /// It also has one of these probabilities, per mille, to half-close after a request.
+    pub(super) half_close_rates: Vec<u64>,
 }
 
 impl UserMix {
@@ -86,16 +99,26 @@ impl UserMix {
             kinds.retain(|kind| match kind {
                 UserKind::PatientJobs => random.per_mille(PATIENT_JOBS_PER_MILLE),
                 UserKind::Visitors | UserKind::Overwriters => random.per_mille(400),
-                UserKind::Crowd => false,
+                UserKind::Crowd | UserKind::Pipes => false,
                 UserKind::Jobs | UserKind::Pollers | UserKind::Writers | UserKind::Scripts => true,
             });
         }
+        // A crowd needs clients that give up.
+        if kinds.contains(&UserKind::Crowd) {
+            kinds.retain(|kind| *kind != UserKind::Pipes);
+        }
+
         let auth_required = kinds.contains(&UserKind::Visitors) || random.per_mille(250);
+        let has_pipes = kinds.contains(&UserKind::Pipes);
         let timeouts_ms = if kinds.contains(&UserKind::Crowd) {
             CROWD_TIMEOUTS_MS.to_vec()
+        } else if has_pipes {
+            vec![PATIENT_TIMEOUT_MS]
         } else {
             breadth.choose(random, &TIMEOUTS_MS)
         };
+        let half_close_rates =
+            if has_pipes { vec![PIPE_HALF_CLOSE_RATE] } else { HALF_CLOSE_RATES.to_vec() };
         let has_foreign_cluster = breadth == Breadth::Narrow
             && kinds.contains(&UserKind::Jobs)
             && random.per_mille(FOREIGN_CLUSTER_PER_MILLE);
@@ -103,11 +126,12 @@ impl UserMix {
             kinds,
             auth_required,
             has_foreign_cluster,
-            aims_at_any_write: random.per_mille(ANY_WRITE_PER_MILLE),
+            aims_at_any_write: has_pipes || random.per_mille(ANY_WRITE_PER_MILLE),
             has_large_values: breadth == Breadth::Narrow
                 && random.per_mille(LARGE_VALUES_PER_MILLE),
             ordinary: None,
             timeouts_ms,
+            half_close_rates,
         }
     }
 
@@ -121,6 +145,7 @@ impl UserMix {
             has_large_values: false,
             ordinary: Some(Conditions::draw(random)),
             timeouts_ms: vec![PATIENT_TIMEOUT_MS],
+            half_close_rates: HALF_CLOSE_RATES.to_vec(),
         }
     }
 

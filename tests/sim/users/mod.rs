@@ -90,6 +90,7 @@ struct UserEnv {
     nodes: Vec<u64>,
     auth_required: bool,
     timeouts_ms: Vec<u64>,
+    half_close_rates: Vec<u64>,
     /// Set once the cluster is prepared. It is empty without authentication.
     access_token: Arc<OnceLock<String>>,
     is_stopping: Arc<AtomicBool>,
@@ -159,6 +160,7 @@ impl Users {
             nodes,
             auth_required: common.auth_required,
             timeouts_ms: mix.timeouts_ms.clone(),
+            half_close_rates: mix.half_close_rates.clone(),
             access_token: Arc::default(),
             is_stopping: Arc::default(),
             aims_at_any_write: mix.aims_at_any_write,
@@ -176,6 +178,8 @@ impl Users {
 
         // Without other clients, the aimed faults would have no target.
         let aims_at_jobs = mix.aims_at_any_write || !mix.has(UserKind::Pollers);
+        // Jobs never half-close a connection.
+        let aims_at_jobs = aims_at_jobs && !mix.has(UserKind::Pipes);
         let foreign_cluster = None;
         let mut users =
             Self { env, random, scripts, balancer, job_processes, foreign_cluster, aims_at_jobs };
@@ -210,6 +214,8 @@ impl Users {
             self.start_pollers(&[Recipe::CacheAdd, Recipe::Spring]);
         } else if mix.has(UserKind::Pollers) {
             self.start_pollers(&Recipe::ALL);
+        } else if mix.has(UserKind::Pipes) {
+            self.start_pollers(&[Recipe::RedisPy, Recipe::Spring]);
         }
         if mix.has(UserKind::Scripts) {
             for number in 0..self.random.within(1, 4) {
