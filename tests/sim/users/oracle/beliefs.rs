@@ -124,7 +124,7 @@ impl UserOracle {
         // The client's own release by name uses a copy up too.
         let is_released = matches!(reason, EndReason::Released | EndReason::Forced);
         let is_explained =
-            is_released && self.by_name.explain_release(&hold.lock, belief.sent_at, ended_at);
+            is_released && self.by_name.explain_release(id, &hold.lock, belief.sent_at, ended_at);
         if is_released && !is_explained && !is_early {
             return Err(format!("refusals: no release that may be applied has ended {hold:?}"));
         }

@@ -30,7 +30,7 @@ pub(crate) struct Hold {
 
 /// The index of a [`Hold`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HoldId(usize);
+pub(crate) struct HoldId(pub(super) usize);
 
 /// What one entry has changed.
 #[derive(Default)]

@@ -6,6 +6,7 @@
 //! no limit. In any case, each copy of the request takes effect only once.
 
 use super::UserOracle;
+use super::holds::HoldId;
 use crate::net::Delivery;
 use crate::users::wire::Response;
 
@@ -22,6 +23,8 @@ pub(super) struct RequestCopies {
 
 /// The end of a grant, or the return of an old version, which only a [`RequestCopy`] can explain.
 struct CopyEffect {
+    /// The hold that has ended. The return of a version has none.
+    hold: Option<HoldId>,
     targets: Vec<String>,
     version: Option<u64>,
     /// When the acquire or the write that it has undone was sent.
@@ -71,12 +74,18 @@ impl RequestCopies {
     /// Whether the manual allows a copy to end a grant that was requested at `victim_sent_at`.
     pub(super) fn explain_release(
         &mut self,
+        hold: HoldId,
         lock: &str,
         victim_sent_at: u64,
         seen_at: u64,
     ) -> bool {
+        // Spring's next acquire gets the same hold if its release is still on the way. That hold ends
+        // only once, and the later acquire is the victim.
+        let hold = Some(hold);
+        self.effects.retain(|known| known.hold != hold);
+
         let targets = vec![lock.to_owned()];
-        self.explain(CopyEffect { targets, version: None, victim_sent_at, seen_at })
+        self.explain(CopyEffect { hold, targets, version: None, victim_sent_at, seen_at })
     }
 
     /// Whether the manual allows a copy to put this version back after a write that was sent at
@@ -93,7 +102,8 @@ impl RequestCopies {
         let is_known = self.effects.iter().any(|known| {
             known.targets == targets && known.version == version && known.seen_at >= victim_sent_at
         });
-        is_known || self.explain(CopyEffect { targets, version, victim_sent_at, seen_at })
+        is_known
+            || self.explain(CopyEffect { hold: None, targets, version, victim_sent_at, seen_at })
     }
 
     /// Records an effect, and returns whether a copy is left for it.
@@ -191,15 +201,24 @@ mod tests {
     #[test]
     fn late_release_explains_the_end_of_only_one_grant() {
         let mut copies = releases(1);
-        assert!(copies.explain_release("lock", 100, 200));
-        assert!(!copies.explain_release("lock", 300, 400));
+        assert!(copies.explain_release(HoldId(0), "lock", 100, 200));
+        assert!(!copies.explain_release(HoldId(1), "lock", 300, 400));
+    }
+
+    #[test]
+    fn late_release_explains_the_end_of_a_hold_that_was_acquired_twice() {
+        let mut copies = releases(1);
+        copies.copies[0].answered_at = Some(160);
+        assert!(copies.explain_release(HoldId(0), "lock", 100, 200));
+        assert!(copies.explain_release(HoldId(0), "lock", 150, 200));
+        assert!(!copies.explain_release(HoldId(0), "lock", 170, 200), "sent after the response");
     }
 
     #[test]
     fn answered_retry_leaves_its_first_copy_for_a_later_grant() {
         let mut copies = releases(2);
-        assert!(copies.explain_release("lock", 0, 10));
+        assert!(copies.explain_release(HoldId(0), "lock", 0, 10));
         copies.copies[1].answered_at = Some(20);
-        assert!(copies.explain_release("lock", 100, 200));
+        assert!(copies.explain_release(HoldId(1), "lock", 100, 200));
     }
 }
