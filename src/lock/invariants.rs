@@ -557,7 +557,8 @@ impl Machine {
         ensure(grants == history.ring.len, "history count is wrong")?;
         ensure(history.has_counted_bytes(), "history byte count is wrong")?;
         ensure(grants <= self.limits().history_max.max(1), "history exceeds its limit")?;
-        ensure(history.archive.is_consistent(self.limits()), "history archive is inconsistent")
+        let is_consistent = history.archive.is_consistent(self.rules(), self.limits());
+        ensure(is_consistent, "history archive is inconsistent")
     }
 
     /// Checks a log of tombstones, which record how leases and sessions ended (invariant 9).

@@ -208,6 +208,11 @@ impl Machine {
         Self { limits, ..Self::default() }
     }
 
+    /// Adopts the limits of another state machine. Rows do not store them.
+    pub fn copy_limits_from(&mut self, other: &Self) {
+        self.limits = other.limits;
+    }
+
     /// Applies one log entry. Before each command the lease clock advances to the command's
     /// timestamp; it never moves backwards.
     ///

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use oarlock_core::limits::Limits;
 use oarlock_node::{ClientListeners, Host, NodeError};
 use oarlock_protocols::net::listener::Acceptor;
 use oarlock_raft::transport::handlers::Handlers;
@@ -175,6 +176,14 @@ impl Host for SimHost {
         let (stores, fatal) = (Arc::new(self.hardware.views.clone()), self.record_fatal_error());
         let (state, machine, flusher) =
             manual_flusher::open_with_snapshots(snapshots, stores, cluster_id, log, fatal)?;
+        // A run has only a few hundred grants, which must overflow the history and its archive.
+        flusher.set_limits(Limits {
+            history_max: 16,
+            archived_bytes_max: 4_000,
+            detailed_locks_max: 3,
+            archived_per_lock_max: 4,
+            ..Limits::default()
+        });
         *lock(&self.flusher) = Some(flusher);
         self.observe_state(&machine);
         Ok((state, machine))

@@ -2,13 +2,14 @@
 //!
 //! The searches are incremental, because no log entry can be applied during a query.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::ops::ControlFlow;
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::state::history::{HistoryPage, PastGrant};
+use crate::state::history::{ArchiveCursor, HistoryPage, PastGrant};
 use crate::state::lease::LeaseState;
 use crate::types::command::Mode;
 use crate::types::ids::{LeaseId, LockName, Token};
@@ -46,14 +47,15 @@ pub struct TokenSearch {
 
 /// The phase in which a [`TokenSearch`] resumes. The search for the grant with a given fencing
 /// token runs in steps, so that it does not block the state machine.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 enum SearchPhase {
     /// The most recently ended grants, where most searches succeed.
     Newest,
     /// The held locks, starting at this slot.
     Locks(SlotId),
-    /// All ended grants, before this chunk.
+    /// The ring, before this chunk.
     Ended(Option<u64>),
+    Archive(ArchiveCursor),
 }
 
 impl TokenSearch {
@@ -175,6 +177,9 @@ impl Machine {
         let end = match search.phase {
             SearchPhase::Newest => None,
             SearchPhase::Ended(end) => end,
+            SearchPhase::Archive(ref mut cursor) => {
+                return self.search_archived_token(cursor, token, at_most);
+            }
             SearchPhase::Locks(from) => {
                 let (mut locks, next_slot) = self.locks().part(from, at_most.saturating_mul(4));
                 if let Some(lease_id) = locks.find_map(|lock| self.table().holder(lock, token)) {
@@ -199,14 +204,28 @@ impl Machine {
         }
         if part.next.is_some() {
             search.phase = SearchPhase::Ended(part.next);
+        } else {
+            search.phase = SearchPhase::Archive(ArchiveCursor::new(alloc::vec![String::new()]));
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn search_archived_token(
+        &self,
+        cursor: &mut ArchiveCursor,
+        token: Token,
+        at_most: usize,
+    ) -> ControlFlow<Option<PastGrant>> {
+        let mut found = None;
+        let progress = cursor.scan(&self.history().archive, at_most, |grants| {
+            let mut matches = grants.iter().filter(|grant| grant.token == token);
+            found = found.or(matches.find(|grant| !grant.is_exception()));
+            grants.len()
+        });
+        if found.is_none() && progress.is_continue() {
             return ControlFlow::Continue(());
         }
-
-        // Only the archive is left. It also lists the locks that a freeze has exempted, under the
-        // token of that freeze. These exceptions are not grants.
-        let mut archived = self.history().archive.all().flat_map(|(_, grants)| grants);
-        let grant = archived.find(|grant| grant.token == token && !grant.is_exception());
-        ControlFlow::Break(grant.cloned())
+        ControlFlow::Break(found.cloned())
     }
 }
 

@@ -13,50 +13,14 @@ use core::mem::take;
 use core::ops::ControlFlow;
 
 use crate::machine::Machine;
-use crate::state::history::PastGrant;
+pub use crate::state::history::RunResult;
+use crate::state::history::{ArchiveCursor, PastGrant};
 use crate::state::lock_table::Lock;
-use crate::types::command::{Failure, KEPT_KEY, RESULT_KEY};
+use crate::types::command::{KEPT_KEY, RESULT_KEY};
 use crate::types::ids::{LeaseId, LockName, Token};
-use crate::types::outcome::EndReason;
 
 /// The cost of recording a run, relative to skipping a grant.
 const COST_PER_RUN: usize = 4;
-
-/// How a run has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RunResult {
-    /// The client released the lock, and reported no failure. Only this counts as a success.
-    Released,
-    /// The client reported that its work has failed.
-    Failed,
-    /// The client reported that its work was interrupted.
-    Stopped,
-    /// The client stopped renewing, or reached its maximum hold time.
-    Expired,
-    /// An operator force-released the lock.
-    Forced,
-    /// Another lease continued under the lock, so the work is not known to be complete.
-    HandedOver,
-}
-
-impl RunResult {
-    /// Returns the name that the API and the metrics use.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Released => "released",
-            Self::Failed => "failed",
-            Self::Stopped => "stopped",
-            Self::Expired => "expired",
-            Self::Forced => "forced",
-            Self::HandedOver => "handed-over",
-        }
-    }
-
-    /// Whether the work has failed or was cut off.
-    pub fn is_failure(self) -> bool {
-        !matches!(self, Self::Released | Self::HandedOver)
-    }
-}
 
 /// A grant whose work is over.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +29,7 @@ pub struct Run(pub PastGrant);
 impl Run {
     /// Returns how the run has ended.
     pub fn result(&self) -> RunResult {
-        result_of(&self.0)
+        self.0.result()
     }
 
     /// Returns the wall-clock time of its end, in milliseconds since 1970. The state does not store
@@ -77,35 +41,6 @@ impl Run {
     /// Whether only a manual release frees the lock of this run.
     pub(super) fn keeps_lock(&self) -> bool {
         self.0.end.is_none() && self.0.metadata.get(KEPT_KEY).is_some()
-    }
-}
-
-/// Classifies a run, which is a grant whose work is over. A result that a failure report has stored
-/// in the metadata takes precedence over the way in which the grant ended.
-fn result_of(grant: &PastGrant) -> RunResult {
-    match grant.metadata.get(RESULT_KEY) {
-        Some(result) if result == Failure::Stopped.as_str() => return RunResult::Stopped,
-        Some(_) => return RunResult::Failed,
-        None => {}
-    }
-
-    // A grant that is still held counts as a run only if its work has failed. A lock that was kept
-    // after a failure counts as failed, however it ended later. A client of release 0.3.0 marks it
-    // with `KEPT_KEY` alone.
-    let is_kept = grant.metadata.get(KEPT_KEY).is_some();
-    let Some(end) = grant.end.as_ref().filter(|_| !is_kept) else { return RunResult::Failed };
-    match end.end_reason {
-        // A release has a reason if the result of a failure report did not fit into the metadata,
-        // or if it has ended a command that was still running.
-        EndReason::Released if end.reason.is_some() => RunResult::Failed,
-        EndReason::Released | EndReason::SessionClosed => RunResult::Released,
-        EndReason::Forced => RunResult::Forced,
-        EndReason::HandedOver | EndReason::Overwritten => RunResult::HandedOver,
-        EndReason::Expired
-        | EndReason::SessionExpired
-        | EndReason::Abandoned
-        | EndReason::WaitTimeout
-        | EndReason::Superseded => RunResult::Expired,
     }
 }
 
@@ -124,20 +59,27 @@ pub type RunsByLock = BTreeMap<LockName, LastRuns>;
 /// The cursor of an incremental search for the last runs of many locks.
 #[derive(Debug)]
 pub struct RunSearch {
-    prefixes: Vec<String>,
     /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
-    /// The last lock that was read from the archive.
-    archived: Option<LockName>,
+    archive: ArchiveCursor,
+    found: FoundRuns,
+}
+
+#[derive(Debug)]
+struct FoundRuns {
+    prefixes: Vec<String>,
     runs: RunsByLock,
 }
 
 impl RunSearch {
     /// Starts a search among the locks under `prefixes`.
     pub fn new(prefixes: Vec<String>) -> Self {
-        Self { prefixes, end: None, archived: None, runs: RunsByLock::new() }
+        let archive = ArchiveCursor::new(prefixes.clone());
+        Self { end: None, archive, found: FoundRuns { prefixes, runs: RunsByLock::new() } }
     }
+}
 
+impl FoundRuns {
     /// Whether the search is about this lock. A freeze is stored like a lock, but has no runs.
     fn includes(&self, name: &LockName) -> bool {
         let is_under = |prefix: &String| name.as_str().starts_with(prefix);
@@ -157,7 +99,7 @@ impl RunSearch {
             if runs.success_wall_ms.is_none() {
                 effort =
                     effort.saturating_add(COST_PER_RUN).saturating_add(grant.metadata.scan_cost());
-                if result_of(grant) == RunResult::Released {
+                if grant.is_success() {
                     runs.success_wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
                 }
             }
@@ -177,8 +119,9 @@ impl Machine {
         let mut effort = 0_usize;
         for (number, filter, chunk) in self.history().back_from(search.end) {
             search.end = Some(number);
-            let may_match = search.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix));
-            effort = effort.saturating_add(if may_match { search.add(chunk) } else { 1 });
+            let may_match =
+                search.found.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix));
+            effort = effort.saturating_add(if may_match { search.found.add(chunk) } else { 1 });
             if effort >= at_most {
                 return ControlFlow::Continue(());
             }
@@ -187,16 +130,11 @@ impl Machine {
         // The archive comes last, because it is older, and grants move into it during the search.
         // An empty ring has left no cursor, and the next call must not read newer grants either.
         search.end = Some(0);
-        let after = search.archived.take();
-        let archive = self.history().archive.all();
-        for (name, grants) in archive.skip_while(|(name, _)| Some(*name) <= after.as_ref()) {
-            effort = effort.saturating_add(search.add(grants));
-            if effort >= at_most {
-                search.archived = Some(name.clone());
-                return ControlFlow::Continue(());
-            }
-        }
-        ControlFlow::Break(take(&mut search.runs))
+        let effort_left = at_most.saturating_sub(effort);
+        search
+            .archive
+            .scan(&self.history().archive, effort_left, |grants| search.found.add(grants))
+            .map_break(|()| take(&mut search.found.runs))
     }
 
     /// Returns the effort of [`Self::failed_holder`] that depends on the size of the metadata.

@@ -4,16 +4,16 @@
 //! A client that polls receives only the current grants and those that have ended since its last
 //! query.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::cmp::Reverse;
 use core::ops::{Bound, ControlFlow};
 
 use crate::machine::Machine;
 use crate::query::listing::text_bytes;
 use crate::rules::freezes::FIRST_NAME;
-use crate::state::history::{ChunkFilter, PastGrant};
-use crate::types::ids::{LockName, covers};
+use crate::state::history::{ArchiveCursor, ChunkFilter, PastGrant};
+use crate::types::ids::{LockName, OF_FREEZE, Token, covers};
 use crate::types::outcome::HOLDERS_SHOWN_MAX;
 
 /// The cost of copying a grant, relative to checking it.
@@ -39,6 +39,15 @@ impl HistoryScope {
                 Self::Lock(name) => filter.may_have_name(name),
                 Self::Prefix(prefix) => filter.may_have_prefix(prefix),
             }
+    }
+
+    /// Returns a cursor over all archived locks and freezes that may be in this scope.
+    fn archive_cursor(&self) -> ArchiveCursor {
+        let prefix = match self {
+            Self::Lock(name) => name.as_str(),
+            Self::Prefix(prefix) => prefix,
+        };
+        ArchiveCursor::new(alloc::vec![OF_FREEZE.into(), prefix.into()])
     }
 
     /// Whether `name` is a lock in this scope, or a freeze that covers such a lock.
@@ -87,6 +96,10 @@ pub struct RecentSearch {
     has_scanned_held: bool,
     /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
+    archive: ArchiveCursor,
+    /// The latest archived grants so far, by the time of their end. One more than fits is kept, to
+    /// detect whether older ones exist.
+    archived: BTreeMap<(Option<u64>, Token, LockName), PastGrant>,
 }
 
 impl RecentSearch {
@@ -95,6 +108,8 @@ impl RecentSearch {
     /// about `bytes_max` bytes of strings.
     pub fn new(scope: HistoryScope, after: u64, grants_max: usize, bytes_max: usize) -> Self {
         Self {
+            archive: scope.archive_cursor(),
+            archived: BTreeMap::new(),
             scope,
             after,
             grants_left: grants_max,
@@ -177,27 +192,41 @@ impl Machine {
 
         // The archive has the grants that are older than all chunks, so only a search of the whole
         // history needs it.
-        if search.after == 0 {
-            self.search_archive(search);
+        let effort_left = at_most.saturating_sub(effort);
+        if search.after == 0 && self.search_archive(search, effort_left).is_continue() {
+            return ControlFlow::Continue(());
         }
         ControlFlow::Break(core::mem::take(&mut search.result))
     }
 
     /// Adds the latest archived grants that fit. They are older than the ring, and the history of
     /// their period is incomplete.
-    fn search_archive(&self, search: &mut RecentSearch) {
-        let locks = self.history().archive.all().filter(|(name, _)| search.scope.concerns(name));
-        let mut grants: Vec<&PastGrant> = locks.flat_map(|(_, grants)| grants).collect();
-        grants.sort_by_cached_key(|grant| {
-            Reverse((grant.end.as_ref().map(|end| end.wall_ms), grant.token))
+    fn search_archive(&self, search: &mut RecentSearch, at_most: usize) -> ControlFlow<()> {
+        let RecentSearch { scope, archive, archived, grants_left, .. } = search;
+        let progress = archive.scan(&self.history().archive, at_most, |grants| {
+            for grant in grants.iter().filter(|grant| scope.concerns(&grant.name)) {
+                let wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
+                archived.insert((wall_ms, grant.token, grant.name.clone()), grant.clone());
+                if archived.len() > grants_left.saturating_add(1) {
+                    archived.pop_first();
+                }
+            }
+            grants.len().saturating_mul(COST_PER_COPY)
         });
+        if progress.is_continue() {
+            return progress;
+        }
 
-        for grant in grants {
-            search.add(grant);
+        for _ in 0..at_most.div_ceil(COST_PER_COPY).max(1) {
+            let Some((_, grant)) = search.archived.pop_last() else {
+                return ControlFlow::Break(());
+            };
+            search.add(&grant);
             if search.result.has_more {
-                break;
+                return ControlFlow::Break(());
             }
         }
+        ControlFlow::Continue(())
     }
 
     /// Adds the held grants in scope, up to an effort of about `at_most`.

@@ -203,7 +203,9 @@ impl Machine {
             Box::new(
                 self.names_with(|lock| lock.extras().minimum_until.is_some()).map(RowKey::MinHold),
             ),
-            Box::new(self.history().archive.all().map(|(name, _)| RowKey::Archive(name.clone()))),
+            Box::new(
+                self.history().archive.iter_from("").map(|(name, _)| RowKey::Archive(name.clone())),
+            ),
             Box::new(
                 self.names_with(|lock| lock.extras().delay_until.is_some()).map(RowKey::LockDelay),
             ),

@@ -23,7 +23,7 @@ fn name(text: &str) -> LockName {
 }
 
 fn limits() -> Limits {
-    Limits { history_max: RING, archived_locks_max: 256, ..Limits::default() }
+    Limits { history_max: RING, archived_bytes_max: 256 * 400, ..Limits::default() }
 }
 
 /// Acquires and releases each of the locks.

@@ -8,12 +8,14 @@ use oarlock_core::acquire_options::{AcquireOptions, Priority};
 use oarlock_core::command::{
     Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
 };
-use oarlock_core::ids::{LeaseId, LockName, Owner};
+use oarlock_core::ids::{LeaseId, LockName, Owner, Token};
 use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::KeyView;
+use oarlock_core::query::history_search::TokenSearch;
 use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::overview::{OverviewParams, OverviewSearch};
+use oarlock_core::query::recent_grants::{HistoryScope, RecentSearch};
 use oarlock_core::time::{LockDelay, Wait};
 
 fn apply(machine: &mut Machine, command: Command) {
@@ -58,13 +60,15 @@ fn overview_of(find: &str) -> OverviewSearch {
     OverviewSearch::new(vec![String::new()], params, RunsByLock::new())
 }
 
-/// Runs a search in one call and in small steps. Returns the common result and the number of steps.
+/// Runs a search in unlimited and in small steps. Returns the common result and the number of steps.
 fn in_steps<S, T: Debug + PartialEq>(
     machine: &Machine,
     start: impl Fn() -> S,
     step: fn(&Machine, &mut S, usize) -> ControlFlow<T>,
 ) -> (T, usize) {
-    let whole = step(machine, &mut start(), usize::MAX).break_value().expect("one call suffices");
+    let mut search = start();
+    let whole = (0..3).find_map(|_| step(machine, &mut search, usize::MAX).break_value());
+    let whole = whole.expect("each phase takes one call");
     let mut search = start();
     for steps in 1..10_000 {
         if let ControlFlow::Break(result) = step(machine, &mut search, 10) {
@@ -101,7 +105,7 @@ fn overview_reports_a_waiter_although_the_oldest_left_during_a_pause() {
 }
 
 #[test]
-fn search_for_runs_pauses_within_the_archive() {
+fn searches_pause_within_the_archive() {
     let limits = Limits { history_max: 4, tombstones_per_chunk: 2, ..Limits::default() };
     let mut machine = Machine::with_limits(limits);
     for number in 1..=200 {
@@ -113,6 +117,18 @@ fn search_for_runs_pauses_within_the_archive() {
     let (runs, steps) = in_steps(&machine, start, Machine::search_runs);
     assert_eq!(runs.len(), 200);
     assert!(steps >= 20, "{steps} steps");
+
+    let start = || RecentSearch::new(HistoryScope::Prefix("job-".to_owned()), 0, 50, usize::MAX);
+    let (recent, steps) = in_steps(&machine, start, Machine::search_recent);
+    assert!(
+        recent.has_more && recent.grants.iter().map(|grant| grant.token.0).eq((151..=200).rev())
+    );
+    assert!(steps >= 20, "{steps} steps");
+
+    let (grant, steps) =
+        in_steps(&machine, || TokenSearch::ended(Token(99)), Machine::search_token);
+    assert_eq!(grant.map(|grant| grant.name.to_string()).as_deref(), Some("job-99"));
+    assert!(steps >= 10, "{steps} steps");
 }
 
 #[test]

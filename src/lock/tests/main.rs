@@ -2,6 +2,7 @@
 //! linked once and run concurrently. The golden scripts (`scripts.rs`) and the reference model
 //! (`model`) have binaries of their own, because they often run alone.
 
+mod archived_jobs;
 mod blocked_waiters;
 mod encoding;
 mod generator;

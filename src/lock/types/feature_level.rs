@@ -23,10 +23,11 @@
 /// - Level 8 lets a client report that its work has failed, and keep the lock. It orders builds
 ///   for each pipeline, runs each tick at most once, shortens the grace period of a waiter that has
 ///   exited, and bounds the bytes of the history.
+/// - Level 9 archives the last runs of many more locks, and evicts them fairly by path segment.
 ///
 /// Each added or changed rule has its own `LEVEL_OF_` constant, even if it shares the number with
 /// others. The state machine compares them only in `Rules`, which gives each rule a name.
-pub const LEVEL: u16 = 8;
+pub const LEVEL: u16 = 9;
 
 /// From this level on, a force release of all holders with an explicit lock-delay replaces the time
 /// for which the lock is closed, even if it has no holders. Below it, a force release can only
@@ -209,3 +210,8 @@ pub const LEVEL_OF_EXTENDED_JWTS: u16 = 8;
 /// From this level on, every leader checks a command in a batch as it checks a single one. No rule
 /// of the state machine depends on this.
 pub const LEVEL_OF_CHECKED_BATCHES: u16 = 8;
+
+/// From this level on, the archive keeps the last run and the last success of as many locks as fit
+/// into its bytes, and is fair by path segment. Below it, it keeps the last grants of 1,024 locks,
+/// and is fair by the bits of their names.
+pub const LEVEL_OF_ARCHIVED_RUNS: u16 = 9;

@@ -274,7 +274,7 @@ bounded_text!(
 
 /// The first character of the reserved names under which freezes are stored. Clients cannot use
 /// such a name, because it contains a control character.
-const OF_FREEZE: char = '\u{1}';
+pub(crate) const OF_FREEZE: char = '\u{1}';
 
 /// Whether a freeze of the name or prefix `covered` covers the lock.
 pub(crate) fn covers(covered: &str, lock: &str) -> bool {

@@ -217,6 +217,11 @@ impl Rules {
         self.level >= level::LEVEL_OF_HISTORY_BYTES
     }
 
+    /// Whether the archive keeps the last runs of many locks, and is fair by path segment.
+    pub(crate) fn archives_last_runs(self) -> bool {
+        self.level >= level::LEVEL_OF_ARCHIVED_RUNS
+    }
+
     /// Returns the maximum number of operations in a transaction.
     pub(crate) fn txn_ops_max(self) -> usize {
         if self.level >= level::LEVEL_OF_LONG_TRANSACTIONS {

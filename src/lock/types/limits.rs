@@ -128,12 +128,15 @@ pub const HISTORY_MAX: usize = 65_536;
 /// Bytes of the grants in the history ring, since level 8. This suffices for [`HISTORY_MAX`] grants
 /// with about 400 bytes of text each.
 pub const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Locks in the history archive. The archive is searched in one call, which takes about a
-/// millisecond.
-pub const ARCHIVED_LOCKS_MAX: usize = 1_024;
+/// Bytes of the last runs in the history archive, since level 9. This suffices for about 130,000
+/// locks without metadata, so that a prefix with 10,000 jobs is not the largest one even if eleven
+/// other groups of names fill the rest.
+pub const ARCHIVED_BYTES_MAX: usize = 48 * 1024 * 1024;
+/// Archived locks that have more grants than their last runs. Below level 9, all archived locks.
+pub const DETAILED_LOCKS_MAX: usize = 1_024;
 /// Archived grants per lock. They are stored in one row.
 pub const ARCHIVED_PER_LOCK_MAX: usize = 16;
-/// Bytes of the archived grants of one lock, since level 8. The latest grant always stays.
+/// Bytes of the archived grants of one lock, since level 8. The last runs always stay.
 pub const ARCHIVED_BYTES_PER_LOCK_MAX: usize = 16 * 1024;
 /// Locks in one multi-lock request.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 64;
@@ -216,7 +219,8 @@ pub struct Limits {
     pub records_max: usize,
     pub history_max: usize,
     pub history_bytes_max: usize,
-    pub archived_locks_max: usize,
+    pub archived_bytes_max: usize,
+    pub detailed_locks_max: usize,
     pub archived_per_lock_max: usize,
     pub deadlock_search_max: usize,
     pub expiries_per_advance_max: usize,
@@ -254,7 +258,8 @@ impl Default for Limits {
             records_max: RECORDS_MAX,
             history_max: HISTORY_MAX,
             history_bytes_max: HISTORY_BYTES_MAX,
-            archived_locks_max: ARCHIVED_LOCKS_MAX,
+            archived_bytes_max: ARCHIVED_BYTES_MAX,
+            detailed_locks_max: DETAILED_LOCKS_MAX,
             archived_per_lock_max: ARCHIVED_PER_LOCK_MAX,
             deadlock_search_max: DEADLOCK_SEARCH_MAX,
             expiries_per_advance_max: EXPIRIES_PER_ADVANCE_MAX,
@@ -305,7 +310,8 @@ mod tests {
             records_max: 10_000,
             history_max: 65_536,
             history_bytes_max: 33_554_432,
-            archived_locks_max: 1_024,
+            archived_bytes_max: 50_331_648,
+            detailed_locks_max: 1_024,
             archived_per_lock_max: 16,
             deadlock_search_max: 10_000,
             expiries_per_advance_max: 64,
@@ -328,7 +334,7 @@ mod tests {
             chunks_evicted_per_advance_max: 16,
             token_max: 9_007_199_254_740_991,
         };
-        assert_eq!((LEVEL, Limits::default()), (8, limits));
+        assert_eq!((LEVEL, Limits::default()), (9, limits));
         assert_eq!((PIPELINE_BYTES_MAX, GRACE_MS_AFTER_CLOSE_MAX), (256, 3_000));
         assert_eq!(ARCHIVED_BYTES_PER_LOCK_MAX, 16_384);
         let texts = [NAME_BYTES_MAX, OWNER_BYTES_MAX, REASON_BYTES_MAX, METADATA_BYTES_MAX];

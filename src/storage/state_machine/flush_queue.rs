@@ -363,7 +363,8 @@ impl MachineState {
 
     /// Replaces the state with an installed snapshot, from which the flusher then creates a new
     /// store. Returns the previous state, so that the caller can drop it outside the mutex.
-    pub(crate) fn replace(&mut self, machine: Machine, file: SnapshotFile) -> Machine {
+    pub(crate) fn replace(&mut self, mut machine: Machine, file: SnapshotFile) -> Machine {
+        machine.copy_limits_from(&self.machine);
         self.position = file.meta().clone();
         self.discard_batches();
         self.is_changed = false;

@@ -8,6 +8,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use oarlock_core::limits::Limits;
+use oarlock_core::machine::Machine;
+
 use crate::codec;
 use crate::disk::{FileHandle, Files};
 use crate::log::Fatal;
@@ -74,6 +77,11 @@ fn with_handles(flusher: Flusher) -> (StateMachine, MachineHandle, ManualFlusher
 }
 
 impl ManualFlusher {
+    /// Sets the limits of the state machine. Call this before it applies an entry.
+    pub fn set_limits(&self, limits: Limits) {
+        self.0.shared.lock().machine.copy_limits_from(&Machine::with_limits(limits));
+    }
+
     /// Returns whether the flusher has pending work.
     pub fn has_work(&self) -> bool {
         self.0.shared.lock().has_work()

@@ -218,7 +218,11 @@ fn retention() -> Vec<Limit> {
         ("Stored build numbers, one for each lock and pipeline", count(limits::BUILDS_MAX)),
         ("Recent grants in the [history](../api/history.md)", count(limits::HISTORY_MAX)),
         ("Size of the recent grants", bytes(limits::HISTORY_BYTES_MAX)),
-        ("Locks in the archive of the history", count(limits::ARCHIVED_LOCKS_MAX)),
+        (
+            "Size of the last runs and last successes in the archive",
+            bytes(limits::ARCHIVED_BYTES_MAX),
+        ),
+        ("Archived locks with further grants", count(limits::DETAILED_LOCKS_MAX)),
         ("Archived grants of one lock", count(limits::ARCHIVED_PER_LOCK_MAX)),
         ("Size of the archived grants of one lock", bytes(limits::ARCHIVED_BYTES_PER_LOCK_MAX)),
         (

@@ -1,7 +1,5 @@
-//! An upgrade under load. One member pins the previous feature level from the start, and later
+//! An upgrade under load. One member pins an older feature level from the start, and later
 //! restarts without the pin. The leases and queues of the old level then continue at the new one.
-
-use oarlock_core::command::LEVEL;
 
 use super::{Plan, Step};
 use crate::disk::Survival;
@@ -10,8 +8,9 @@ use crate::random::Random;
 
 pub(super) const KIND: &str = "upgrade";
 
-/// The level at which a run with an upgrade starts.
-pub(crate) const PINNED_LEVEL: u8 = (LEVEL - 1) as u8;
+/// The level at which a run with an upgrade starts. Level 9 changes only the archive, which is the
+/// same at levels 7 and 8, so one upgrade covers the changes of both levels.
+pub(crate) const PINNED_LEVEL: u8 = 7;
 
 /// Probability, per mille, that a run has an upgrade.
 const UPGRADE_PER_MILLE: u64 = 200;

@@ -1,49 +1,49 @@
-//! The archive keeps the last few grants of each lock after they leave the ring, so that one busy
-//! client cannot flush the history of all others.
+//! The archive keeps grants after they leave the ring, so that one busy client cannot flush the
+//! history of all others.
 //!
-//! The number of archived locks is limited. When the archive is full, a lock is evicted from the
-//! most crowded prefix; see [`PrefixFairMap`]. The ring and the archive together always hold a
-//! lock's latest ended grants without a gap.
+//! It keeps the last runs of as many locks as fit into its limit on bytes, and the details of a small
+//! number of them; see [`ArchivedLock`]. At either limit, the largest prefix loses its oldest lock, or
+//! the details of that lock; see [`NameTree`].
 //!
-//! A lock with enough newer grants in the ring needs none in the archive, so a busy lock causes no
-//! archive writes.
+//! Each change of the archive costs a write of a row, which would slow down the busiest clients by
+//! about a fifth. Two rules avoid those writes:
+//!
+//! - A lock with enough newer grants in the ring needs none in the archive.
+//! - In a *burst*, a prefix uses up its whole share within a minute. A new lock would replace an
+//!   almost equally recent one, and would soon be replaced too, so it is dropped. The last locks of the
+//!   burst are still in the ring when it ends, and are archived as usual.
 
-use alloc::vec::Vec;
-
-use serde::{Deserialize, Serialize};
-
-use super::prefix_fair_map::PrefixFairMap;
-use super::{PastGrant, bytes_of};
+use super::PastGrant;
+use super::archived_lock::{ArchiveRow, ArchivedLock};
+use super::name_tree::{NameTree, Rank};
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::row_key::RowKey;
 use crate::types::ids::{LockName, Token};
 use crate::types::level_rules::Rules;
 use crate::types::limits::{ARCHIVED_BYTES_PER_LOCK_MAX, Limits};
 
-/// The archived grants of one lock. Persisted as a row.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveRow {
-    /// The highest token of the cluster when the lock entered the archive.
-    since: Token,
-    /// In the order of their ends.
-    grants: Vec<PastGrant>,
-}
+/// The longest time between two ends that belong to one burst. Evictions depend on this number.
+const BURST_MS: u64 = 60_000;
 
-/// The archived grant history of one lock: its last few grants that were evicted from the
-/// cluster-wide ring buffer of past grants.
-#[derive(Debug, Clone)]
-struct ArchivedLock {
-    row: ArchiveRow,
-    /// The number of the lock's grants in the ring with tokens above `since`. Counting older ones
-    /// would require a scan of the ring.
-    in_ring: usize,
-}
-
-/// The second tier of the grant history. It retains the last few grants of each lock after they
-/// leave the cluster-wide ring buffer, so that a busy lock cannot erase the history of quiet ones.
+/// The grants that have left the ring, by lock.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Archive {
-    locks: PrefixFairMap<ArchivedLock>,
+    locks: NameTree<ArchivedLock>,
+    /// The locks that have details.
+    detailed: NameTree<()>,
+    /// The sum of [`ArchivedLock::bytes`].
+    bytes: usize,
+}
+
+/// The state of the cluster at the time when grants leave the ring.
+#[derive(Clone, Copy)]
+pub(super) struct ArchiveContext<'a> {
+    /// The lock of the grant that is about to enter the ring.
+    pub(super) entering: &'a LockName,
+    /// The cluster's highest token.
+    pub(super) token_last: Token,
+    pub(super) rules: Rules,
+    pub(super) limits: &'a Limits,
 }
 
 impl Archive {
@@ -54,107 +54,239 @@ impl Archive {
     ) -> Self {
         let mut archive = Self::default();
         for (name, row) in rows {
-            archive.locks.insert(name, ArchivedLock { row, in_ring: 0 });
+            archive.insert(name, ArchivedLock::from_row(row));
         }
         for grant in ring {
-            archive.count_in_ring(grant);
+            archive.count_entering_ring(grant);
         }
         archive
     }
 
-    /// Counts a grant that enters the ring.
-    pub(super) fn count_in_ring(&mut self, grant: &PastGrant) {
-        if let Some(lock) = self.locks.get_mut(&grant.name)
-            && grant.token > lock.row.since
-        {
-            lock.in_ring = lock.in_ring.saturating_add(1);
+    pub(super) fn count_entering_ring(&mut self, grant: &PastGrant) {
+        if let Some(lock) = self.locks.get_mut(&grant.name) {
+            lock.count_entering_ring(grant);
         }
     }
 
     /// Archives or drops a grant that leaves the ring.
-    ///
-    /// The ring has the latest grants of all locks, and the archive the last few of each lock.
-    /// `token_last` is the cluster's highest token, and becomes `since` in a new row.
     pub(super) fn take(
         &mut self,
         grant: PastGrant,
-        token_last: Token,
-        rules: Rules,
-        limits: &Limits,
+        context: ArchiveContext<'_>,
         dirty: &mut DirtyRows,
     ) {
-        // The first archived grant of a lock needs a new row.
-        let Some(ArchivedLock { row, in_ring }) = self.locks.get_mut(&grant.name) else {
-            return self.add_lock(grant, token_last, limits, dirty);
-        };
-
-        // `in_ring` counts only the grants since the lock entered the archive, whose tokens are
-        // above `since`.
-        if grant.token > row.since {
-            *in_ring = in_ring.saturating_sub(1);
+        if !context.rules.archives_last_runs() {
+            return self.take_below_level_9(grant, context, dirty);
         }
 
-        // The ring still has enough newer grants of a busy lock, so this one is dropped. Older ones
-        // go too, because the history of a lock must have no gap.
-        let is_busy = *in_ring >= limits.archived_per_lock_max;
-        if is_busy {
-            if !row.grants.is_empty() {
-                dirty.changed(RowKey::Archive(grant.name.clone()));
-                row.grants = Vec::new();
-            }
+        if let Some(lock) = self.locks.get_mut(&grant.name) {
+            let is_success = grant.is_success();
+            lock.count_leaving_ring(&grant, is_success);
+            self.add_grant(grant, is_success, context, dirty);
+        } else {
+            self.add_lock(grant, context, dirty);
+        }
+
+        while self.detailed.len() > context.limits.detailed_locks_max
+            && let Some(victim) = self.detailed.victim().cloned()
+        {
+            self.change(&victim, dirty, |lock| lock.trim_details(0));
+        }
+        while self.bytes > context.limits.archived_bytes_max
+            && let Some(victim) = self.locks.victim().cloned()
+        {
+            self.evict(victim, dirty);
+        }
+    }
+
+    fn add_lock(&mut self, grant: PastGrant, context: ArchiveContext<'_>, dirty: &mut DirtyRows) {
+        // The first name of a new prefix is loose. If a burst of other loose names could drop it, the
+        // prefix would never get a share of its own. Hence the condition on the folder.
+        let is_full = self.bytes.saturating_add(ArchivedLock::bytes_with_only(&grant))
+            > context.limits.archived_bytes_max;
+        if is_full
+            && let Some(rival) = self.locks.rival_of(&grant.name)
+            && rival.is_in_same_folder
+            && self.is_burst(&grant, rival.name, context)
+        {
             return;
         }
 
-        dirty.changed(RowKey::Archive(grant.name.clone()));
-        if row.grants.len() >= limits.archived_per_lock_max.max(1) {
-            row.grants.remove(0);
-        }
-        row.grants.push(grant);
+        dirty.created(RowKey::Archive(grant.name.clone()));
+        self.insert(grant.name.clone(), ArchivedLock::new(context.token_last, grant));
+    }
 
-        // Older feature levels limit only the number of grants.
-        if rules.bounds_history_bytes() {
-            while row.grants.len() > 1 && bytes_of(&row.grants) > ARCHIVED_BYTES_PER_LOCK_MAX {
-                row.grants.remove(0);
+    /// Adds a grant of a lock that is in the archive.
+    fn add_grant(
+        &mut self,
+        grant: PastGrant,
+        is_success: bool,
+        context: ArchiveContext<'_>,
+        dirty: &mut DirtyRows,
+    ) {
+        let name = grant.name.clone();
+        let Some(lock) = self.locks.get(&name) else { return };
+        let grants_max = self.grants_max(lock, &grant, context);
+        if !lock.has_in_ring(grants_max) {
+            self.change(&name, dirty, |lock| {
+                lock.push(grant, is_success);
+                lock.trim_details(grants_max);
+            });
+        } else if lock.has_success_in_ring() {
+            if !lock.grants().is_empty() {
+                self.change(&name, dirty, ArchivedLock::clear);
             }
+        } else if is_success || !lock.has_only_success() {
+            // The ring has only failures, so the archive still has to keep the last success.
+            self.change(&name, dirty, |lock| {
+                lock.push(grant, is_success);
+                lock.keep_only_success();
+            });
         }
     }
 
-    /// Creates the row for a lock, if the archive has capacity or another lock can be evicted.
-    fn add_lock(&mut self, grant: PastGrant, since: Token, limits: &Limits, dirty: &mut DirtyRows) {
-        if self.locks.entries().len() >= limits.archived_locks_max {
-            // If the new lock would itself be evicted first, its grant is dropped.
-            let Some(evicted) = self.locks.evict_for(&grant.name) else { return };
-            dirty.deleted(RowKey::Archive(evicted));
+    /// Returns how many of its latest grants a lock keeps. In a burst, it gets no place for details.
+    fn grants_max(
+        &self,
+        lock: &ArchivedLock,
+        grant: &PastGrant,
+        context: ArchiveContext<'_>,
+    ) -> usize {
+        let limits = context.limits;
+        let is_full = self.detailed.len() >= limits.detailed_locks_max;
+        if is_full
+            && !lock.has_details()
+            && let Some(rival) = self.detailed.rival_of(&grant.name)
+            && self.is_burst(grant, rival.name, context)
+        {
+            return 1;
         }
+        limits.archived_per_lock_max
+    }
 
+    /// Whether the rival of a grant is about as recent, and their first segment is still in use.
+    fn is_burst(&self, grant: &PastGrant, rival: &LockName, context: ArchiveContext<'_>) -> bool {
+        let Some(rival_end) = self.of(rival).last().and_then(|last| last.end.as_ref()) else {
+            return false;
+        };
+        let is_recent = grant
+            .end
+            .as_ref()
+            .is_some_and(|end| end.wall_ms.abs_diff(rival_end.wall_ms) < BURST_MS);
+        is_recent && first_segment(&grant.name) == first_segment(context.entering)
+    }
+
+    /// Keeps the last few grants of `detailed_locks_max` locks, whether they have succeeded or not.
+    fn take_below_level_9(
+        &mut self,
+        grant: PastGrant,
+        context: ArchiveContext<'_>,
+        dirty: &mut DirtyRows,
+    ) {
+        let ArchiveContext { token_last, rules, limits, .. } = context;
         let name = grant.name.clone();
-        dirty.created(RowKey::Archive(name.clone()));
-        let row = ArchiveRow { since, grants: alloc::vec![grant] };
-        self.locks.insert(name, ArchivedLock { row, in_ring: 0 });
+        let Some(lock) = self.locks.get_mut(&name) else {
+            if self.locks.len() >= limits.detailed_locks_max {
+                let Some(victim) = self.locks.victim_by_bits(&name).cloned() else { return };
+                self.evict(victim, dirty);
+            }
+            dirty.created(RowKey::Archive(name.clone()));
+            return self.insert(name, ArchivedLock::new(token_last, grant));
+        };
+
+        let is_success = grant.is_success();
+        lock.count_leaving_ring(&grant, is_success);
+        if !lock.has_in_ring(limits.archived_per_lock_max) {
+            let bytes_max =
+                if rules.bounds_history_bytes() { ARCHIVED_BYTES_PER_LOCK_MAX } else { usize::MAX };
+            self.change(&name, dirty, |lock| {
+                lock.push(grant, is_success);
+                lock.trim_oldest(limits.archived_per_lock_max, bytes_max);
+            });
+        } else if !lock.grants().is_empty() {
+            self.change(&name, dirty, ArchivedLock::clear);
+        }
+    }
+
+    fn insert(&mut self, name: LockName, lock: ArchivedLock) {
+        self.bytes = self.bytes.saturating_add(lock.bytes());
+        if lock.has_details() {
+            self.detailed.insert(name.clone(), Rank { size: 1, ..lock.rank() }, ());
+        }
+        self.locks.insert(name, lock.rank(), lock);
+    }
+
+    /// Changes the row of a lock, and updates everything that depends on it.
+    fn change(
+        &mut self,
+        name: &LockName,
+        dirty: &mut DirtyRows,
+        change_row: impl FnOnce(&mut ArchivedLock),
+    ) {
+        let Some(lock) = self.locks.get_mut(name) else { return };
+        let had_details = lock.has_details();
+        self.bytes = self.bytes.saturating_sub(lock.bytes());
+        change_row(lock);
+        self.bytes = self.bytes.saturating_add(lock.bytes());
+
+        let rank = lock.rank();
+        match (had_details, lock.has_details()) {
+            (false, false) => {}
+            (false, true) => self.detailed.insert(name.clone(), Rank { size: 1, ..rank }, ()),
+            (true, true) => self.detailed.set_rank(name, Rank { size: 1, ..rank }),
+            (true, false) => _ = self.detailed.remove(name),
+        }
+        self.locks.set_rank(name, rank);
+        dirty.changed(RowKey::Archive(name.clone()));
+    }
+
+    fn evict(&mut self, name: LockName, dirty: &mut DirtyRows) {
+        let Some(lock) = self.locks.remove(&name) else { return };
+        self.bytes = self.bytes.saturating_sub(lock.bytes());
+        if lock.has_details() {
+            self.detailed.remove(&name);
+        }
+        dirty.deleted(RowKey::Archive(name));
     }
 
     pub(crate) fn row(&self, name: &LockName) -> Option<&ArchiveRow> {
-        self.locks.get(name).map(|lock| &lock.row)
+        self.locks.get(name).map(ArchivedLock::row)
     }
 
     /// The entries of one lock, the oldest end first.
     pub(crate) fn of(&self, name: &LockName) -> &[PastGrant] {
-        self.row(name).map_or(&[], |row| &row.grants)
+        self.locks.get(name).map_or(&[], ArchivedLock::grants)
     }
 
-    /// All locks in the order of their names, each with its entries.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (&LockName, &[PastGrant])> {
-        self.locks.entries().iter().map(|(name, lock)| (name, lock.row.grants.as_slice()))
+    /// Iterates in order over the locks whose names are not below `first`, each with its entries.
+    pub(crate) fn iter_from(
+        &self,
+        first: &str,
+    ) -> impl Iterator<Item = (&LockName, &[PastGrant])> + use<'_> {
+        self.locks.iter_from(first).map(|(name, lock)| (name, lock.grants()))
     }
 
-    /// Whether the archive is within its limits and each grant is stored under its own lock.
-    pub(crate) fn is_consistent(&self, limits: &Limits) -> bool {
-        if self.locks.entries().len() > limits.archived_locks_max {
+    /// Whether the archive is within its limits, its counters are right, and each grant is stored
+    /// under its own lock.
+    pub(crate) fn is_consistent(&self, rules: Rules, limits: &Limits) -> bool {
+        let locks = || self.locks.iter_from("");
+        let bytes: usize = locks().map(|(_, lock)| lock.bytes()).sum();
+        let detailed = locks().filter(|(_, lock)| lock.has_details()).map(|(name, _)| name);
+        if bytes != self.bytes || !detailed.eq(self.detailed.iter_from("").map(|(name, ())| name)) {
             return false;
         }
-        self.all().all(|(name, grants)| {
-            grants.len() <= limits.archived_per_lock_max.max(1)
-                && grants.iter().all(|grant| grant.name == *name)
-        })
+
+        let limited_len =
+            if rules.archives_last_runs() { self.detailed.len() } else { self.locks.len() };
+        limited_len <= limits.detailed_locks_max
+            && locks().all(|(name, lock)| {
+                lock.grants().len() <= limits.archived_per_lock_max.max(2)
+                    && lock.grants().iter().all(|grant| grant.name == *name)
+            })
     }
+}
+
+/// Returns the text before the first slash, or `None` if the name has no slash.
+fn first_segment(name: &LockName) -> Option<&str> {
+    name.as_str().split_once('/').map(|(segment, _)| segment)
 }

@@ -5,17 +5,20 @@
 //! ended grant -> ring: the latest grants of all locks -> archive: the last few of each lock
 //! ```
 //!
-//! Both are bounded by their number of grants and by their bytes, because one grant can have
-//! kilobytes of metadata. Ending a grant costs one push into the ring. A search scans the ring incrementally, and skips
-//! chunks by means of a Bloom filter.
+//! Both are bounded by their bytes, because one grant can have kilobytes of metadata. Ending a grant
+//! costs one push into the ring. A search scans the ring incrementally, and skips chunks by means of a
+//! Bloom filter.
 //!
 //! The stored form of a grant has no field for the exceptions of a freeze, so each exception is a
 //! separate entry directly after the freeze; see [`PastGrant::is_exception`]. It has no field for
 //! acquire options either, so those of interest to users are added to its metadata.
 
 mod archive;
+mod archive_cursor;
+mod archived_lock;
 mod bloom;
-mod prefix_fair_map;
+mod name_tree;
+mod run_result;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::ToString;
@@ -23,9 +26,11 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use self::archive::Archive;
-pub use self::archive::ArchiveRow;
+use self::archive::{Archive, ArchiveContext};
+pub(crate) use self::archive_cursor::ArchiveCursor;
+pub use self::archived_lock::ArchiveRow;
 pub(crate) use self::bloom::ChunkFilter;
+pub use self::run_result::RunResult;
 use crate::state::chunked_log::ChunkedLog;
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::lease::{GrantState, Lease};
@@ -263,7 +268,6 @@ impl EndedGrants {
 
     /// Appends an ended grant. If the ring is full, its oldest chunk moves to the archive.
     /// `token_last` is the cluster's highest token.
-    /// A lock that enters the archive stores it, to tell its later grants from earlier ones.
     pub(crate) fn record(
         &mut self,
         grant: PastGrant,
@@ -272,19 +276,19 @@ impl EndedGrants {
         limits: &Limits,
         dirty: &mut DirtyRows,
     ) {
+        let context = ArchiveContext { entering: &grant.name, token_last, rules, limits };
         while self.ring.len >= limits.history_max.max(1) {
-            self.evict_chunk(token_last, rules, limits, dirty);
+            self.evict_chunk(context, dirty);
         }
         // Older feature levels do not limit the ring's bytes, so after an upgrade it may be far
         // above the limit. It shrinks by one chunk for each grant, so that no command takes long.
         self.ring_bytes = self.ring_bytes.saturating_add(grant.bytes());
         if rules.bounds_history_bytes() && self.ring_bytes > limits.history_bytes_max {
-            self.evict_chunk(token_last, rules, limits, dirty);
+            self.evict_chunk(context, dirty);
         }
 
         let Self { ring, filters, archive, ring_bytes: _ } = self;
-        // The archive needs no grants of a lock that has enough newer ones in the ring.
-        archive.count_in_ring(&grant);
+        archive.count_entering_ring(&grant);
         // The ring has the same chunk size as the logs of tombstones.
         ring.push(grant, limits.tombstones_per_chunk, RowKey::History, dirty);
 
@@ -302,20 +306,14 @@ impl EndedGrants {
     }
 
     /// Moves the oldest chunk of the ring to the archive, or drops it at a level without one.
-    fn evict_chunk(
-        &mut self,
-        token_last: Token,
-        rules: Rules,
-        limits: &Limits,
-        dirty: &mut DirtyRows,
-    ) {
+    fn evict_chunk(&mut self, context: ArchiveContext<'_>, dirty: &mut DirtyRows) {
         let Some(oldest) = self.ring.pop(RowKey::History, dirty) else { return };
         self.filters.pop_front();
         self.ring_bytes = self.ring_bytes.saturating_sub(bytes_of(&oldest));
 
-        if rules.archives_grants() {
+        if context.rules.archives_grants() {
             for evicted in oldest {
-                self.archive.take(evicted, token_last, rules, limits, dirty);
+                self.archive.take(evicted, context, dirty);
             }
         }
     }

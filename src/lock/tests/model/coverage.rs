@@ -6,7 +6,7 @@
 //!
 //! | word | meaning |
 //! |---|---|
-//! | `level=6` | the feature level |
+//! | `level=6`, `level>=8` | the feature level |
 //! | `multi` | the command names several locks, and is not a pool request |
 //! | `freeze`, `shared` | the command requests a freeze, or a shared lock |
 //! | `frozen` | a freeze covers the lock of the lease |
@@ -92,14 +92,14 @@ const SITUATIONS: &[(&str, &[&str])] = &[
     ("once session", &["Granted"]),
     ("once period=4h", &["Granted", "TickTaken"]),
     ("once level=7", &["started early"]),
-    ("once level=8", &["started early", "early run took its tick", "followed an early run"]),
+    ("once level>=8", &["started early", "early run took its tick", "followed an early run"]),
     ("once multi level=7", &["Granted", "TickTaken"]),
-    ("once multi level=8", &["ignored the tick of another job"]),
+    ("once multi level>=8", &["ignored the tick of another job"]),
     // Quotas.
     ("inside level=7", &["join exceeded a quota"]),
-    ("inside level=8", &["joined beyond the quota", "join exceeded a quota"]),
-    ("inside held level=8", &["joined beyond the quota"]),
-    ("inherit level=8", &["joined beyond the quota"]),
+    ("inside level>=8", &["joined beyond the quota", "join exceeded a quota"]),
+    ("inside held level>=8", &["joined beyond the quota"]),
+    ("inherit level>=8", &["joined beyond the quota"]),
     ("persist account", &["OverQuota", "updated"]),
     ("persist multi account", &["OverQuota", "granted from queue"]),
     ("any count account", &["OverQuota", "granted from queue"]),
@@ -124,7 +124,7 @@ const SITUATIONS: &[(&str, &[&str])] = &[
     ("release-kept", &["released only some", "repeated its result", "RequestIdReused"]),
     ("release-kept identity", &["released a kept lease", "spared another identity"]),
     ("release", &["ended a kept lease", "kept lease left its grant"]),
-    ("level=8", &["passed on a minimum hold"]),
+    ("level>=8", &["passed on a minimum hold"]),
     ("force", &["ended a kept lease"]),
     ("take-over", &["ended a kept lease"]),
     ("hand-over", &["ended a kept lease"]),
@@ -137,13 +137,17 @@ const SITUATIONS: &[(&str, &[&str])] = &[
     ("pipeline persist", &["joined", "Superseded", "changed its pipeline"]),
     ("pipeline inside", &["joined", "Superseded"]),
     ("pipeline once", &["Granted"]),
-    ("level=8", &["one pipeline of a lock expired"]),
+    ("level>=8", &["one pipeline of a lock expired"]),
     // Grace periods.
     ("detach-closed", &["shortened the grace"]),
     ("level=7", &["restarted its grace"]),
-    ("level=8", &["continued its grace", "group continued its grace", "join continued its grace"]),
+    ("level>=8", &["continued its grace", "group continued its grace", "join continued its grace"]),
     // The history.
-    ("level=8", &["history exceeded its bytes", "archive exceeded its bytes"]),
+    ("level>=8", &["history exceeded its bytes", "archive exceeded its bytes"]),
+    (
+        "level=9",
+        &["archive dropped details", "archive evicted a lock", "busy lock kept its success"],
+    ),
     // Anonymous requests, also at old levels.
     ("multi session", &["Deadlock", "granted from queue", "holder SessionExpired"]),
     ("multi level=1", &["granted from queue"]),
@@ -304,6 +308,9 @@ impl Observer {
 
 fn words_of(step: &Step) -> BTreeSet<String> {
     let mut words = BTreeSet::from([format!("level={}", step.level)]);
+    if step.level >= 8 {
+        words.insert("level>=8".to_owned());
+    }
     for word in step.line.split(' ') {
         words.insert(word.to_owned());
         match word.split_once('=') {

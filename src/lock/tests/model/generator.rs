@@ -133,7 +133,7 @@ const TIGHT_LIMITS: &[(&str, u64)] = &[
 
 /// Limits that every script has. They keep the state small, because each step compares all of it.
 const SHORT_RETENTION: &str =
-    "history_max=5 archived_locks_max=2 recent_ends_max=6 answers_per_chunk=2 answer_kept_ms=8000";
+    "history_max=5 detailed_locks_max=2 recent_ends_max=6 answers_per_chunk=2 answer_kept_ms=8000";
 
 pub(crate) fn generate(seed: u64) -> Script {
     let mut generator = Generator::new(seed);
@@ -143,6 +143,7 @@ pub(crate) fn generate(seed: u64) -> Script {
         0 | 1 => generator.pick(&[1, 2, 3, 4, 5, 5]),
         2 | 3 => 6,
         4 | 5 => 7,
+        6 => 8,
         _ => LEVEL,
     };
     generator.choose_emphasis(level);
@@ -224,9 +225,10 @@ impl Generator {
     fn limits_line(&mut self) -> String {
         let tight_one_in = self.pick(&[1, 3, 3, 8, 8, 8, 30]);
         // It takes four large grants to exceed the bytes that the archive has for one lock.
-        let archived_max = if self.emphasized.contains(&"large") { 6 } else { 2 };
-        let mut words =
-            vec![format!("limits {SHORT_RETENTION} archived_per_lock_max={archived_max}")];
+        let (grants, bytes) =
+            if self.emphasized.contains(&"large") { (6, 20_000) } else { (2, 1_200) };
+        let archive = format!("archived_per_lock_max={grants} archived_bytes_max={bytes}");
+        let mut words = vec![format!("limits {SHORT_RETENTION} {archive}")];
         for (name, value) in TIGHT_LIMITS {
             if self.one_in(tight_one_in) {
                 words.push(format!("{name}={value}"));

@@ -15,6 +15,7 @@
 mod comparison;
 mod coverage;
 mod generator;
+mod many_names;
 mod reference_model;
 mod script;
 #[path = "../script_syntax"]

@@ -401,7 +401,8 @@ pub(crate) fn limits(line: &str) -> Limits {
     set("records_max", &mut limits.records_max);
     set("history_max", &mut limits.history_max);
     set("history_bytes_max", &mut limits.history_bytes_max);
-    set("archived_locks_max", &mut limits.archived_locks_max);
+    set("archived_bytes_max", &mut limits.archived_bytes_max);
+    set("detailed_locks_max", &mut limits.detailed_locks_max);
     set("archived_per_lock_max", &mut limits.archived_per_lock_max);
     set("answers_max", &mut limits.request_ids_max);
     set("answers_max_below_level_7", &mut limits.request_ids_max_below_level_7);

@@ -2,6 +2,7 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
+use oarlock_core::feature_level::LEVEL_OF_ARCHIVED_RUNS;
 use oarlock_core::ids::{Token, Value};
 use oarlock_core::limits;
 use oarlock_core::query::recent_grants::HistoryScope;
@@ -15,8 +16,12 @@ use crate::http::wire::query::Parameters;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::{json_response, rfc3339};
 
+/// The notes state the limits of the history, because older grants may be missing.
 const NOTE: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across all locks, \
-                    plus up to 16 older grants of each of 1,024 locks";
+                    plus the last run and the last success of about 130,000 locks, and up to 16 \
+                    older grants of each of 1,024 locks";
+const NOTE_BELOW_LEVEL_9: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across \
+                                  all locks, plus up to 16 older grants of each of 1,024 locks";
 
 pub(crate) async fn value(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
@@ -79,12 +84,12 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
         }
     }
 
+    let archives_runs = request.app.service.is_at_level(LEVEL_OF_ARCHIVED_RUNS);
     let body = wire::History {
         lock: lock.to_string(),
         grants,
         next: page.next.map(|token| token.0),
-        // The note states the retention limits, because older grants may be missing.
-        note: NOTE.to_owned(),
+        note: if archives_runs { NOTE } else { NOTE_BELOW_LEVEL_9 }.to_owned(),
     };
     Ok(json_response(&wire::Aged { body, staleness_ms }))
 }

@@ -1,0 +1,152 @@
+//! The eviction rule since feature level 9, which is fair by path segment.
+//!
+//! The names under a prefix form *groups*. Each longer prefix of one more segment is a group if it
+//! has at least two names. All other names form one group together, the *loose* names. Otherwise
+//! `order-123` or `UUID/x` would each be the smallest group, and would displace every team.
+//!
+//! ```text
+//!  ""  ── ci/ ──── ci/1  ci/2  ci/3  ci/4      the largest group, so its oldest name goes
+//!      ├─ prod/ ── prod/db  prod/web
+//!      └─ loose ── backup  order-123  4f2a/x
+//! ```
+//!
+//! Eviction starts at the empty prefix, and enters the largest group until that is one of loose
+//! names. The oldest of them is the *victim*. Among groups of equal size, the one with the older
+//! victim loses, then the loose names, and then the lowest prefix.
+
+use core::cmp::Reverse;
+
+use super::{Fork, NameTree, Node};
+use crate::collections::slab::SlotId;
+use crate::types::ids::{LockName, Token};
+
+/// What the eviction rule knows about one name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::state::history) struct Rank {
+    /// What the name adds to the size of its group; at least 1.
+    pub(in crate::state::history) size: u32,
+    /// A lower token is older. Among names of equal age, the lowest goes first.
+    pub(in crate::state::history) age: Token,
+}
+
+/// The names below a fork, as groups under their common prefix. A prefix with many groups has many
+/// forks, and only the summary of the highest one is complete.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Summary {
+    pub(super) len: u32,
+    size: u32,
+    loose: Group,
+    largest_prefix: Group,
+}
+
+/// A group and its victim. The other fields of an empty group have no meaning.
+#[derive(Debug, Clone, Copy, Default)]
+struct Group {
+    size: u32,
+    victim: SlotId,
+    victim_age: Token,
+}
+
+impl Group {
+    /// Returns the group that loses a name first, which is `self` on a tie.
+    fn or_larger(self, other: Self) -> Self {
+        let order = |group: Self| (group.size, Reverse(group.victim_age));
+        if order(other) > order(self) { other } else { self }
+    }
+
+    /// Joins two sets of loose names, of which `self` has the lower ones.
+    fn join(self, other: Self) -> Self {
+        let is_other_older =
+            self.size == 0 || (other.size > 0 && other.victim_age < self.victim_age);
+        let older = if is_other_older { other } else { self };
+        Self { size: self.size.saturating_add(other.size), ..older }
+    }
+}
+
+impl Summary {
+    fn largest_group(&self) -> Group {
+        self.loose.or_larger(self.largest_prefix)
+    }
+
+    /// Whether no group would be larger than one of this size that gains a name.
+    fn has_none_above(&self, size: u32) -> bool {
+        self.largest_group().size <= size.saturating_add(1)
+    }
+}
+
+/// The loose name that a new name would displace from its own group.
+pub(in crate::state::history) struct Rival<'a> {
+    pub(in crate::state::history) name: &'a LockName,
+    /// Whether the new name has no further slash after the prefix of that group.
+    pub(in crate::state::history) is_in_same_folder: bool,
+}
+
+impl<T> NameTree<T> {
+    /// Returns the name to evict next.
+    pub(in crate::state::history) fn victim(&self) -> Option<&LockName> {
+        let leaf_id = match self.root? {
+            Node::Leaf(leaf_id) => leaf_id,
+            Node::Fork(fork_id) => self.forks.get(fork_id)?.summary.largest_group().victim,
+        };
+        Some(&self.leaves.get(leaf_id)?.name)
+    }
+
+    /// Returns the oldest of the loose names that a new name would join, if no other group would
+    /// then be larger than the new name's, at any depth.
+    pub(in crate::state::history) fn rival_of(&self, new: &LockName) -> Option<Rival<'_>> {
+        let new = new.as_str();
+        let prefix_len = self.branch_position(new)?.prefix_len;
+
+        let mut prefix = self.fork_at(self.root?)?;
+        while prefix.position.prefix_len < prefix_len {
+            let mut inner = prefix;
+            while inner.position.prefix_len == prefix.position.prefix_len {
+                inner = self.fork_at(inner.side_of(new))?;
+            }
+            if !prefix.summary.has_none_above(inner.summary.size) {
+                return None;
+            }
+            prefix = inner;
+        }
+
+        let loose = prefix.summary.loose;
+        let has_loose_names = prefix.position.prefix_len == prefix_len && loose.size > 0;
+        if !has_loose_names || !prefix.summary.has_none_above(loose.size) {
+            return None;
+        }
+        let is_in_same_folder = !new.get(usize::from(prefix_len)..)?.contains('/');
+        Some(Rival { name: &self.leaves.get(loose.victim)?.name, is_in_same_folder })
+    }
+
+    /// Computes the summary of a fork from those of its two sides.
+    pub(super) fn summarize(&self, fork: &Fork) -> Summary {
+        let low = self.summary_under(fork, fork.low).unwrap_or_default();
+        let high = self.summary_under(fork, fork.high).unwrap_or_default();
+        Summary {
+            len: low.len.saturating_add(high.len),
+            size: low.size.saturating_add(high.size),
+            loose: low.loose.join(high.loose),
+            largest_prefix: low.largest_prefix.or_larger(high.largest_prefix),
+        }
+    }
+
+    /// Summarizes one side of a fork as groups under the fork's prefix.
+    fn summary_under(&self, parent: &Fork, side: Node) -> Option<Summary> {
+        let fork = match side {
+            Node::Fork(fork_id) => self.forks.get(fork_id)?,
+            // If another name had the same next segment, their fork would be in between.
+            Node::Leaf(leaf_id) => {
+                let Rank { size, age } = self.leaves.get(leaf_id)?.rank;
+                let loose = Group { size, victim: leaf_id, victim_age: age };
+                return Some(Summary { len: 1, size, loose, largest_prefix: Group::default() });
+            }
+        };
+        if fork.position.prefix_len == parent.position.prefix_len {
+            return Some(fork.summary);
+        }
+
+        // These names share a further segment, so they are one group.
+        let largest_prefix = Group { size: fork.summary.size, ..fork.summary.largest_group() };
+        Some(Summary { loose: Group::default(), largest_prefix, ..fork.summary })
+    }
+}
