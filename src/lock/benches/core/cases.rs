@@ -22,6 +22,8 @@ const IMAGE: u64 = 20_000;
 const COMMANDS: u64 = 6_400;
 /// The queue length in the case that passes a lock from waiter to waiter.
 const WAITING: u64 = 5_000;
+/// The number of names that fills the ring and the archive of the history.
+const FLOOD: u64 = 240_000;
 /// A lease number that is higher than any in the prepared state.
 const FRESH: u64 = 10_000_000;
 
@@ -40,6 +42,7 @@ pub(crate) const NAMES: &[(&str, u64)] = &[
     ("release beside 1,000 locks", COMMANDS),
     ("hand a lock over, 5,000 wait", COMMANDS / 2),
     ("expire a lease", 1_024),
+    ("use a name once, with a full history", COMMANDS),
     ("encode an acquire", COMMANDS),
     ("decode an acquire", COMMANDS),
     ("encode a lock's rows from the image", IMAGE),
@@ -61,6 +64,7 @@ pub(crate) fn all(mut measure: impl FnMut(Case<'_>)) {
     apply_cases(&mut machine, &mut run);
     queue_case(&mut run);
     expiry_case(&mut run);
+    new_names_case(&mut run);
     codec_cases(&mut run);
     image_cases(&mut run);
     machine = holding(MANY);
@@ -115,6 +119,19 @@ fn expiry_case(run: &mut impl FnMut(&mut dyn FnMut())) {
     }
     run(&mut || apply_all(&mut machine, &advance));
     assert_eq!(machine.next_due(), None, "all of them ended");
+}
+
+/// Acquires and releases locks under new names, as `oarlock bench names` does.
+fn new_names_case(run: &mut impl FnMut(&mut dyn FnMut())) {
+    let pair = |number: u64| {
+        let name = format!("bench/5f3a9c01/new/{}/{}", number % 64, number / 64);
+        let release = Command::from(Operation::Release { lease_id: lease_id(number) });
+        [acquire(number, &name, 0, own_ttl()), release]
+    };
+    let mut machine = Machine::new();
+    apply_all(&mut machine, &entries((0..FLOOD).flat_map(pair), COMMANDS_PER_ENTRY));
+    let pairs = entries((FLOOD..FLOOD + COMMANDS).flat_map(pair), COMMANDS_PER_ENTRY);
+    run(&mut || apply_all(&mut machine, &pairs));
 }
 
 fn codec_cases(run: &mut impl FnMut(&mut dyn FnMut())) {

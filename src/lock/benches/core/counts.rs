@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 
+use crate::callgrind::{self, Instrumented};
 use crate::cases::NAMES;
 
 /// A ratio to the baseline above this value is a regression. With the same compiler and processor
@@ -78,44 +79,6 @@ fn written(counts: &[u64]) -> String {
 
 /// Returns the instructions per operation of each case, in the order of [`NAMES`].
 fn count() -> Result<Vec<u64>, String> {
-    let program = std::env::current_exe().map_err(|error| format!("find this program: {error}"))?;
-    let directory = program.with_file_name(format!("callgrind-{}", std::process::id()));
-    std::fs::create_dir_all(&directory)
-        .map_err(|error| format!("{}: {error}", directory.display()))?;
-    let counted = run(&program, &directory);
-    let _left_in_the_target_folder = std::fs::remove_dir_all(&directory);
-    let totals = counted?;
-    if totals.len() != NAMES.len() {
-        return Err(format!("callgrind told {} cases of {}", totals.len(), NAMES.len()));
-    }
+    let totals = callgrind::count(Instrumented::Always, &["--once"], NAMES.len())?;
     Ok(NAMES.iter().zip(totals).map(|((_, operations), total)| total / operations).collect())
-}
-
-/// Runs this binary under callgrind, and returns the instruction count of each call of `measured`.
-/// Callgrind counts only inside that function, and writes one file per call.
-fn run(program: &Path, directory: &Path) -> Result<Vec<u64>, String> {
-    eprintln!("counting instructions; this takes some minutes");
-    let status = Command::new("valgrind")
-        .args(["--tool=callgrind", "--quiet", "--combine-dumps=no"])
-        .args(["--toggle-collect=core::measured", "--dump-after=core::measured"])
-        .arg(format!("--callgrind-out-file={}", directory.join("out").display()))
-        .arg(program)
-        .arg("--once")
-        .stdin(Stdio::null())
-        .status()
-        .map_err(|error| format!("valgrind: {error}; install it to count instructions"))?;
-    if !status.success() {
-        return Err(format!("valgrind ended with {status}"));
-    }
-    let mut totals = Vec::new();
-    for number in 1.. {
-        let path = directory.join(format!("out.{number}"));
-        let Ok(text) = std::fs::read_to_string(path) else { break };
-        if text.contains("Trigger: --dump-after") {
-            let total = text.lines().find_map(|line| line.strip_prefix("totals: "));
-            let total = total.and_then(|total| total.trim().parse().ok());
-            totals.push(total.ok_or("a file of callgrind without its total")?);
-        }
-    }
-    Ok(totals)
 }

@@ -1,14 +1,18 @@
 //! Measures the longest single command or query in a state machine with millions of leases.
 //!
 //! All nodes apply the same commands and serve no client meanwhile, so this is how long one client
-//! can stall the others. Each command is measured in CPU time, which other processes do not
-//! inflate. Each case is at or near the worst that the limits allow.
+//! can stall the others. Each case is at or near the worst that the limits allow.
+//!
+//! A first run times every step, to find the longest ones. Times depend on the host, so a second run
+//! counts the instructions of those steps, and only the counts have a limit.
 //!
 //! A query stalls one node in the same way, and is measured by [`queries`].
 
 mod queries;
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
@@ -26,12 +30,15 @@ use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::callgrind::{self, Instrumented, measured_on_request};
 use crate::workload::{acquire, lease_id, name, own_ttl, session_id};
 
 /// The default and maximum number of leases in the state machine.
 const LEASES: u64 = 10_000_000;
-/// The target for the longest command or query.
-const GOAL: Duration = Duration::from_millis(5);
+/// The limit for one command or query.
+const INSTRUCTIONS_MAX: u64 = 50_000_000;
+/// The instructions are counted for the longest step of this many kinds.
+const COUNTED_KINDS: usize = 24;
 const HOUR_MS: u64 = 3_600_000;
 /// The grace period of waiters, and the TTL of the sessions that must expire.
 const SHORT_MS: u64 = 5_000;
@@ -50,7 +57,18 @@ struct Bench {
     now: LeaseTime,
     /// The last lease number that was issued.
     fresh: u64,
-    longest: BTreeMap<&'static str, (Duration, u64)>,
+    step_count: u64,
+    /// The numbers of the steps whose instructions are counted.
+    counted: BTreeSet<u64>,
+    longest: BTreeMap<&'static str, Step>,
+}
+
+/// One command, or one call of a query.
+#[derive(Clone, Copy)]
+pub(crate) struct Step {
+    cpu_time: Duration,
+    /// Every run with the same number of leases has the same steps.
+    number: u64,
 }
 
 fn cpu_time() -> Duration {
@@ -91,9 +109,7 @@ impl Bench {
     fn apply(&mut self, what: &'static str, command: Command) -> Outcome {
         let commands = vec![(self.now, command)];
         let entry = Entry { level: LEVEL, wall_ms: 1_700_000_000_000, commands };
-        let began = cpu_time();
-        let applied = self.machine.apply(&entry).expect("the level is known");
-        self.record(what, began);
+        let applied = self.step(what, |machine| machine.apply(&entry)).expect("the level is known");
         // The state store flushes rows in separate batches, so this is not measured.
         if self.machine.changed_row_count() > 4_096 {
             std::hint::black_box(self.machine.take_changes());
@@ -101,11 +117,26 @@ impl Bench {
         applied.outcomes.into_iter().next().expect("the command has an outcome")
     }
 
-    /// Records a step that began at this CPU time and has just ended.
-    fn record(&mut self, what: &'static str, began: Duration) {
-        let took = cpu_time().saturating_sub(began);
-        let (longest, count) = self.longest.entry(what).or_default();
-        (*longest, *count) = ((*longest).max(took), *count + 1);
+    fn step<T>(&mut self, what: &'static str, step: impl FnOnce(&mut Machine) -> T) -> T {
+        self.step_count += 1;
+        if self.counted.contains(&self.step_count) {
+            let (mut step, mut result) = (Some(step), None);
+            measured_on_request(&mut || result = step.take().map(|step| step(&mut self.machine)));
+            return result.expect("the step has run");
+        }
+        // Under valgrind, rustix crashes when it looks for the clock.
+        if !self.counted.is_empty() {
+            return step(&mut self.machine);
+        }
+
+        let began = cpu_time();
+        let result = step(&mut self.machine);
+        let timed = Step { cpu_time: cpu_time().saturating_sub(began), number: self.step_count };
+        let longest = self.longest.entry(what).or_insert(timed);
+        if timed.cpu_time > longest.cpu_time {
+            *longest = timed;
+        }
+        result
     }
 
     /// Applies `Advance` until nothing is due, as the leader does.
@@ -433,11 +464,10 @@ impl Bench {
     }
 }
 
-/// Prints the longest command or query of each kind. Returns whether all of them meet [`GOAL`].
-pub(crate) fn report(leases: Option<u64>) -> bool {
-    let leases = leases.unwrap_or(LEASES).min(LEASES);
+/// Runs all cases, and returns the longest step of each kind.
+pub(crate) fn run(leases: u64, counted: BTreeSet<u64>) -> Vec<(&'static str, Step)> {
     let (machine, now, longest) = (Machine::new(), LeaseTime(1_000_000), BTreeMap::new());
-    let mut bench = Bench { machine, now, fresh: LEASES, longest };
+    let mut bench = Bench { machine, now, fresh: LEASES, step_count: 0, counted, longest };
     bench.query_history();
     // Leave capacity for the several hundred thousand leases that the cases create.
     bench.ordinary(leases - leases / 10);
@@ -450,11 +480,36 @@ pub(crate) fn report(leases: Option<u64>) -> bool {
     bench.freezes();
     bench.builds();
     bench.query_crowds();
-    let mut all: Vec<_> = bench.longest.iter().collect();
-    all.sort_unstable_by_key(|(_, (longest, _))| std::cmp::Reverse(*longest));
-    println!("longest command or query beside {leases} leases, in CPU time");
-    for (what, (longest, count)) in &all {
-        println!("{what:<64} {:>9.3} ms of {count:>8}", longest.as_secs_f64() * 1_000.0);
+    bench.longest.into_iter().collect()
+}
+
+/// Prints the longest commands and queries, and fails if one exceeds [`INSTRUCTIONS_MAX`].
+pub(crate) fn report(leases: Option<u64>) -> ExitCode {
+    let leases = leases.unwrap_or(LEASES).min(LEASES);
+    let mut steps = run(leases, BTreeSet::new());
+    steps.sort_unstable_by_key(|(_, step)| Reverse(step.cpu_time));
+    steps.truncate(COUNTED_KINDS);
+    // The counts arrive in the order of the steps.
+    steps.sort_unstable_by_key(|(_, step)| step.number);
+
+    let mut arguments = vec!["--count-steps".to_owned(), leases.to_string()];
+    arguments.extend(steps.iter().map(|(_, step)| step.number.to_string()));
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let counts = match callgrind::count(Instrumented::OnRequest, &arguments, steps.len()) {
+        Ok(counts) => counts,
+        Err(reason) => {
+            eprintln!("{reason}");
+            return ExitCode::from(2);
+        }
+    };
+
+    let mut rows: Vec<_> = counts.into_iter().zip(steps).collect();
+    rows.sort_unstable_by_key(|(count, _)| Reverse(*count));
+    println!("longest commands and queries beside {leases} leases");
+    for (count, (what, step)) in &rows {
+        let time_ms = step.cpu_time.as_secs_f64() * 1_000.0;
+        let mark = if *count > INSTRUCTIONS_MAX { "  TOO LONG" } else { "" };
+        println!("{what:<64} {count:>11} instructions {time_ms:>8.3} ms{mark}");
     }
-    all.iter().all(|(_, (longest, _))| *longest <= GOAL)
+    ExitCode::from(u8::from(rows.iter().any(|(count, _)| *count > INSTRUCTIONS_MAX)))
 }

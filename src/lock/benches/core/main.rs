@@ -11,7 +11,7 @@
 //! | `--scale` | prints the cost of a million sessions |
 //! | `--held` | prints the memory of a held lock |
 //! | `--request-ids [N] [--random]` | prints the cost of N finished requests per second |
-//! | `--steps [N]` | prints the longest single command or query with N leases (default: ten million) |
+//! | `--steps [N]` | checks the longest single command or query with N leases (default: ten million) |
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for who runs it")]
 
@@ -24,6 +24,7 @@
 )]
 mod codec;
 
+mod callgrind;
 mod cases;
 mod counts;
 mod longest_command;
@@ -33,6 +34,7 @@ mod workload;
 
 use std::process::ExitCode;
 
+use callgrind::measured;
 use cases::Case;
 
 fn main() -> ExitCode {
@@ -51,7 +53,13 @@ fn main() -> ExitCode {
     }
     let number = arguments.iter().find_map(|argument| argument.parse().ok());
     if has("--steps") {
-        return ExitCode::from(u8::from(!longest_command::report(number)));
+        return longest_command::report(number);
+    }
+    if has("--count-steps") {
+        let mut numbers = arguments.iter().filter_map(|argument| argument.parse().ok());
+        let leases = numbers.next().expect("the first number is that of the leases");
+        longest_command::run(leases, numbers.collect());
+        return ExitCode::SUCCESS;
     }
     if has("--request-ids") {
         request_ids::report(number.unwrap_or(100_000), has("--random"));
@@ -80,11 +88,4 @@ fn timed(Case { name, operations, work }: Case<'_>) {
     measured(work);
     let nanos = began.elapsed().as_nanos() / u128::from(operations);
     println!("{name:<44} {nanos:>8} ns");
-}
-
-/// Runs the measured work. Callgrind finds this function by name and counts only inside it, which
-/// excludes the preparation.
-#[inline(never)]
-fn measured(work: &mut dyn FnMut()) {
-    work();
 }

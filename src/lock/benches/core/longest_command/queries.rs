@@ -18,9 +18,9 @@ use oarlock_core::ids::{
     RequestId, Revision, SessionId, Token,
 };
 use oarlock_core::limits::{
-    ARCHIVED_LOCKS_MAX, ARCHIVED_PER_LOCK_MAX, BUILDS_MAX, BUILDS_WAITING_MAX, HISTORY_BYTES_MAX,
-    HISTORY_MAX, HOLDERS_MAX, LEASES_PER_SESSION_MAX, METADATA_BYTES_MAX, QUEUE_LENGTH_MAX,
-    RECORDS_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5,
+    ARCHIVED_BYTES_MAX, ARCHIVED_PER_LOCK_MAX, BUILDS_MAX, BUILDS_WAITING_MAX, DETAILED_LOCKS_MAX,
+    HISTORY_BYTES_MAX, HISTORY_MAX, HOLDERS_MAX, LEASES_PER_SESSION_MAX, METADATA_BYTES_MAX,
+    QUEUE_LENGTH_MAX, RECORDS_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5,
 };
 use oarlock_core::machine::Machine;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind};
@@ -33,7 +33,7 @@ use oarlock_core::query::overview::{OverviewParams, OverviewSearch, StateFilter}
 use oarlock_core::query::recent_grants::{HistoryScope, RecentSearch};
 use oarlock_core::time::{LockDelay, Period, Wait};
 
-use super::{Bench, HOUR_MS, cpu_time, day, lock, owner};
+use super::{Bench, HOUR_MS, day, lock, owner};
 use crate::workload::lease_id;
 
 /// The work limits of one call, as in `src/service/read/chunked.rs`.
@@ -86,10 +86,7 @@ fn releases(names: &[LockName]) -> Txn {
 
 impl Bench {
     fn query<T>(&mut self, what: &'static str, query: impl FnOnce(&Machine) -> T) -> T {
-        let began = cpu_time();
-        let result = black_box(query(&self.machine));
-        self.record(what, began);
-        result
+        self.step(what, |machine| black_box(query(machine)))
     }
 
     /// Runs an incremental query to its end, and measures each call.
@@ -136,16 +133,15 @@ impl Bench {
     /// This runs first, because the archive would keep the locks of the other cases.
     pub(super) fn query_history(&mut self) {
         let largest_in_ring = HISTORY_BYTES_MAX / METADATA_BYTES_MAX;
-        for (metadata, in_ring) in
-            [(Metadata::default(), HISTORY_MAX), (most_entries(), largest_in_ring)]
-        {
-            for number in 0..ARCHIVED_LOCKS_MAX * ARCHIVED_PER_LOCK_MAX + in_ring {
-                // The later half of the ring belongs to one lock, and the rest of it to distinct ones.
-                let name = match number.checked_sub(ARCHIVED_LOCKS_MAX * ARCHIVED_PER_LOCK_MAX) {
-                    None => format!("past/{}", number % ARCHIVED_LOCKS_MAX),
-                    Some(index) if index < in_ring / 2 => format!("past/once-{index}"),
-                    Some(_) => "past/busy".to_owned(),
-                };
+        let most = (Metadata::default(), ARCHIVED_BYTES_MAX / 320, HISTORY_MAX);
+        let largest = (most_entries(), ARCHIVED_BYTES_MAX / METADATA_BYTES_MAX, largest_in_ring);
+        for (metadata, archived, in_ring) in [most, largest] {
+            // The later half of the ring belongs to one lock, and the rest of it to distinct ones.
+            let once = (0..archived + in_ring / 2).map(|number| format!("past/{number}/{in_ring}"));
+            let detailed = (0..DETAILED_LOCKS_MAX * ARCHIVED_PER_LOCK_MAX)
+                .map(|number| format!("past/detailed/{}", number % DETAILED_LOCKS_MAX));
+            let busy = std::iter::repeat_n("past/busy".to_owned(), in_ring / 2);
+            for name in detailed.chain(once).chain(busy) {
                 self.end_grant(&name, &metadata, AcquireOptions::default());
             }
             self.query_lock(&lock("past/busy"));
