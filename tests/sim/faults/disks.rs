@@ -13,6 +13,18 @@ pub(super) fn plan(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep
     slow.chain(stable).collect()
 }
 
+/// Makes every sync of every node take about 2 s, as overloaded shared storage does. That is longer
+/// than the timeouts that the nodes have derived from their fast syncs, and it lasts for several commits.
+pub(super) fn slow_storage(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
+    let until = at + random.within(5_000, 20_000);
+    let mut steps = Vec::new();
+    for &node in nodes {
+        steps.push((at, Step::DiskPace { node, sync_ms: (1_800, 2_200) }));
+        steps.push((until, Step::DiskPace { node, sync_ms: HEALTHY_SYNC_MS }));
+    }
+    steps
+}
+
 /// Stalls the disks of any set of nodes, as shared storage does.
 pub(super) fn stall(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let until = at + random.within(500, 14_000);

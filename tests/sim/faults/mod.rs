@@ -189,6 +189,7 @@ const KINDS: &[(&str, Kind)] = &[
     ("power of all", crashes::power_of_all),
     ("pause", pauses::plan),
     ("slow disk", disks::plan),
+    ("slow storage", disks::slow_storage),
     ("stall", disks::stall),
     ("full disk", full_disks::plan),
     ("clock", clocks::plan),
