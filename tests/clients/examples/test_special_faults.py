@@ -44,6 +44,8 @@ def losing_its_lock(row: Row) -> Row:
 class ExampleTest(unittest.IsolatedAsyncioTestCase):
     async def start(self, row: Row) -> Stage:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        # PostgreSQL runs as another user.
+        directory.chmod(0o755)
         cleanup = await self.enterAsyncContext(contextlib.AsyncExitStack())
         lab = Lab(row, self.id(), directory, cleanup)
         await lab.start(1)
