@@ -146,11 +146,18 @@ class Looks(Page):
         self.assertLess(self.top("#waiters"), PHONE[1] / 2)
 
     def test_laptop_keeps_the_table_beside_the_detail_panel(self) -> None:
-        self.resize(1280, 900)
         self.open_all("prod/web")
-        display = self.browser.evaluate("getComputedStyle(document.querySelector('#rows tr')).display")
-        self.assertEqual(display, "table-row")
-        self.assertGreater(self.browser.evaluate("document.querySelector('#rows .reason').offsetWidth"), 120)
+        for width in (1280, 1366, 1440, 1536, 1600, 1680):
+            self.resize(width, 900)
+            self.browser.until(f"innerWidth === {width}")
+            display = self.browser.evaluate("getComputedStyle(document.querySelector('#rows tr')).display")
+            self.assertEqual(display, "table-row")
+            self.assertGreater(self.browser.evaluate("document.querySelector('#rows .reason').offsetWidth"), 120, width)
+
+    def test_phone_shows_the_time_of_the_last_run(self) -> None:
+        self.resize(*PHONE)
+        self.open("#find=stage/free")
+        self.shows("#rows .run", r"released.*\d\d:\d\d")
 
     def test_phone_says_that_a_lock_never_expires(self) -> None:
         reserve("stage/forever", "dana")

@@ -32,6 +32,14 @@ REPLACE_ESTIMATE = """(() => {
     return body;
   };
 })()"""
+# Makes the holders in all later responses ten minutes older.
+TEN_MINUTES_LATER = """(() => {
+  const json = Response.prototype.json;
+  const age = (key, it) => (key === 'held_ms' || key === 'renewed_ms_ago' ? it + 600_000 : it);
+  Response.prototype.json = async function () {
+    return JSON.parse(JSON.stringify(await json.call(this)), age);
+  };
+})()"""
 
 
 def call(method: str, path: str, body: object = None, token: str = "") -> dict[str, Any]:
@@ -190,6 +198,24 @@ class Locks(Page):
         self.shows("#advice", r"A failed job keeps this lock[^$]*oarlock release failed(?! --as)")
         self.browser.until(row("failed"))
         self.assertEqual(self.browser.evaluate(row("failed"))["state"], "held, job failed")
+        self.browser.until("document.querySelector('#rows .chosen .bar.lost')")
+
+    def test_holder_shows_failure_and_silence_of_its_commands(self) -> None:
+        for lock, command in (("silent/failed", "false"), ("silent/succeeded", "true")):
+            reserve(lock, lock)
+            arguments = ["--endpoint", ADDRESS, "run", lock, "--as", lock, "--held", "--", command]
+            subprocess.run([os.environ["OARLOCK_BIN"], *arguments], check=command == "true")
+        reserve("silent/unused", "dana")
+        self.open("#prefix=silent/&lock=silent/failed")
+        self.shows("#holders", "one of its commands has failed")
+        self.browser.until(f"{row('silent/failed')}?.state === 'held, job failed'")
+        self.assertEqual(self.browser.evaluate(row("silent/succeeded"))["state"], "held")
+
+        self.browser.evaluate(TEN_MINUTES_LATER)
+        self.browser.until(f"{row('silent/succeeded')}.state === 'held, silent'")
+        self.assertRegex(self.browser.evaluate(row("silent/succeeded"))["reason"], r"^not renewed for 1\d min$")
+        self.assertEqual(self.browser.evaluate(row("silent/unused"))["state"], "held")
+        self.shows("#holders", r"not renewed for 1\d min")
 
     def test_force_release_requires_a_reason(self) -> None:
         token = take("stuck", "runner 7")["token"]
@@ -349,6 +375,14 @@ class Locks(Page):
         lists("cab")
         self.browser.until("document.querySelector('#times .run[aria-sort=descending]')")
         self.browser.click("#states [href*=failed]")
+        lists("b")
+
+        # The summary counts under the prefix, whatever the search finds, and links to the filter.
+        self.open("#prefix=night/&find=night/a")
+        lists("a")
+        self.shows("#numbers", r"\b1 failed job$")
+        self.shows("#cluster summary", ".")
+        self.browser.click("#numbers .failed a")
         lists("b")
 
     def test_all_actions_work_by_keyboard(self) -> None:

@@ -2,12 +2,14 @@
 
 import { link, make, named } from './dom.js';
 import { escapeLine } from './escape.js';
-import { counted, linkText } from './format.js';
+import { counted, duration, linkText } from './format.js';
 
 // Matches a URL without trailing punctuation, which belongs to the surrounding sentence.
 const LINK = /(https?:\/\/[^\s<>"]*[^\s<>".,;:!?)'])/i;
 // Matches the CLI's default owner, `user@host:pid`.
 const PROCESS = /^([^@\s]+)@([^@\s:/]+):\d+$/;
+// A shorter time without a renewal is normal. See `Holder::warning` in the Rust client.
+const SILENCE_MS_MIN = 120_000;
 
 /** Parses a URL. Returns `null` if it is invalid or unsafe to offer as a link. */
 function target(text) {
@@ -73,10 +75,22 @@ export const because = (reason) => reason && [': ', linked(reason)];
 /** Returns the holder that keeps the lock after a failed job, if any. */
 export const keeperOf = ({ holders }) => holders.find(({ metadata = {} }) => metadata['oarlock.kept']);
 
-/** Describes the flags that nodes and the CLI set in a client's metadata. */
-export function flagsOf({ metadata = {} }) {
+/** Whether the work under a grant has failed or was stopped. The grant may still be held. */
+export const hasFailed = ({ metadata = {} }) => Boolean(metadata['oarlock.result'] ?? metadata['oarlock.kept']);
+
+/** Whether a named holder without expiry has been used, but not recently. Its client may be dead. */
+export function isSilent({ metadata = {}, remaining_ms: remainingMs, renewed_ms_ago: silenceMs, held_ms: heldMs }) {
+  return remainingMs === null && 'oarlock.as' in metadata && silenceMs < heldMs && silenceMs >= SILENCE_MS_MIN;
+}
+
+const RESULTS = { failed: 'one of its commands has failed', stopped: 'one of its commands was stopped' };
+
+/** Describes the failure or silence of a client, and the flags that nodes and the CLI set in its metadata. */
+export function flagsOf(client) {
+  const { metadata = {} } = client;
   return [
-    metadata['oarlock.kept'] && 'kept after a failed job',
+    metadata['oarlock.kept'] ? 'kept after a failed job' : RESULTS[metadata['oarlock.result']],
+    isSilent(client) && `not renewed for ${duration(client.renewed_ms_ago)}`,
     metadata['oarlock.override'] && ['overrides freezes', because(metadata['oarlock.override'])],
   ];
 }

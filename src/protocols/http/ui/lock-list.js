@@ -178,12 +178,13 @@ function holderCell(lock) {
 /** Shows why the lock is held or, if it has no holder, why it cannot be acquired. */
 function reasonCell(lock, delay, [freeze]) {
   const [holder] = lock.holders;
-  if (holder) return [reasonOf(holder), between(' · ', flagsOf(holder))];
+  if (holder) return [reasonOf(holder), between(' · ', flagsOf(holder))].filter(Boolean);
   if (delay) return [delay.cause];
   if (freeze) return [freeze.reason && linked(freeze.reason), ['frozen by ', clientLabel(freeze)]];
   if (lock.queue_length) return ['Reserved for the next waiter', 'which also needs another lock'];
   const grant = lock.last_run?.grant;
-  return grant ? [reasonOf(grant), endReasonOf(grant) && linked(grant.reason)].filter(Boolean) : [];
+  // The cause of a failure comes first, because a phone shows only one line.
+  return grant ? [endReasonOf(grant) && linked(grant.reason), reasonOf(grant)].filter(Boolean) : [];
 }
 
 function ageCell({ holders: [holder] }, { usualMs, holds }, now) {

@@ -2,7 +2,7 @@
 // that acquires it, and its value and history.
 
 import { call, clusterNow, pathOf, withAbsoluteTimes } from './api.js';
-import { because, clientLabel, clientText, endCauseOf, endReasonOf, flagsOf, isLost, keeperOf, linked, nameOf, otherMetadataOf, purposeOf, reasonOf, sharing } from './clients.js';
+import { because, clientLabel, clientText, endCauseOf, endReasonOf, flagsOf, hasFailed, isLost, keeperOf, linked, nameOf, otherMetadataOf, purposeOf, reasonOf, sharing } from './clients.js';
 import { commandBox, endpointOption } from './command.js';
 import { openEndDelayDialog, openForceDialog, openRemoveWaiterDialog } from './dialogs.js';
 import { actionButton, between, byId, fill, fillOrHide, keyed, make, named, sentence } from './dom.js';
@@ -185,7 +185,7 @@ function command(verb, { lock: name }, options) {
 
 /** Renders one entry of the lock's history. */
 function grantItem(grant, now) {
-  const kind = grant.how === null ? 'held' : isLost(grant) || grant.result ? 'lost' : 'released';
+  const kind = isLost(grant) || hasFailed(grant) ? 'lost' : grant.how === null ? 'held' : 'released';
   const stillHeld = grant.result ? `${grant.result}, still held` : 'still held';
   const ended = grant.how === null ? stillHeld : [`${endCauseOf(grant)} after ${duration(grant.held_ms)}`, because(endReasonOf(grant))];
   const waited = grant.waited_ms >= WAIT_MS && `waited ${duration(grant.waited_ms)}`;

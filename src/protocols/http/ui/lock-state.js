@@ -1,6 +1,6 @@
 // The states of a lock, as the list and the detail panel show them.
 
-import { because, isLost, keeperOf } from './clients.js';
+import { because, hasFailed, isLost, isSilent } from './clients.js';
 import { between, make } from './dom.js';
 import { number } from './format.js';
 
@@ -28,11 +28,17 @@ function causeOfLockDelay(grant) {
   return grant && isLost(grant) ? 'Lease expired' : 'Holder may still be working';
 }
 
+const badge = (kind, text) => make('span', `badge ${kind}`, text);
+
+function heldBadge({ holders }) {
+  if (holders.some(hasFailed)) return badge('failed', 'held, job failed');
+  return holders.some(isSilent) ? badge('waiting', 'held, silent') : badge('held', 'held');
+}
+
 /** Returns a badge for each state that the lock is in, or a `free` badge if it is in none. */
 export function badges(lock, delay, isFrozen) {
-  const badge = (kind, text) => make('span', `badge ${kind}`, text);
   const states = [
-    lock.holder_count > 0 && (keeperOf(lock) ? badge('delayed', 'held, job failed') : badge('held', 'held')),
+    lock.holder_count > 0 && heldBadge(lock),
     delay && badge(delay.kind, delay.badge),
     isFrozen && badge('frozen', 'frozen'),
     lock.queue_length > 0 && badge('waiting', `${number(lock.queue_length)} waiting`),

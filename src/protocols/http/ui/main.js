@@ -22,7 +22,7 @@ import { drawLock, readLock, wantOlder, writeLock } from './lock-panel.js';
 import { address, shown, viewLink } from './navigation.js';
 import { permissionLimits, prefixesOf } from './permissions.js';
 import { PolledResource, sleep } from './polling.js';
-import { showEmpty, showFilters, showNumbers } from './summary.js';
+import { readFailedCount, showEmpty, showFilters, showNumbers } from './summary.js';
 import { showTooltip } from './timeline-bars.js';
 import { readHistory } from './timeline.js';
 import { showUsage } from './usage.js';
@@ -34,6 +34,8 @@ const RECONNECT_MS = 1_000;
 const BURST_MS = 200;
 // Timelines cover hours, so they need not be refreshed for every event.
 const TIMELINE_REFRESH_MS = 2_000;
+// Counting the failed jobs scans the whole history, in addition to the scan for the list.
+const FAILED_REFRESH_MS = 2_000;
 
 const resource = (read, gapMs = BURST_MS) => new PolledResource(read, gapMs, drawSoon);
 const pastOf = (key) => async (signal, earlier) => {
@@ -42,6 +44,7 @@ const pastOf = (key) => async (signal, earlier) => {
 };
 
 const overview = resource(readOverview);
+const failedCount = resource(readFailedCount, FAILED_REFRESH_MS);
 const frozen = resource(readFreezes);
 const me = resource((signal) => call('GET', '/v1/whoami', signal));
 const cluster = resource((signal) => call('GET', '/v1/cluster', signal));
@@ -50,7 +53,7 @@ const lock = resource(readLock);
 const lockPast = resource(pastOf('lock'), TIMELINE_REFRESH_MS);
 // Each fetch queries all nodes, so it is made only while the view is visible.
 const usage = resource(async (signal) => (isUsageShown() && !document.hidden ? call('GET', '/v1/usage', signal) : null));
-const resources = [overview, frozen, me, cluster, past, lock, lockPast, usage];
+const resources = [overview, failedCount, frozen, me, cluster, past, lock, lockPast, usage];
 
 /** Whether the usage view is selected and exists. Without access control, there are no identities. */
 const isUsageShown = () => shown().view === 'usage' && me.value?.name !== null && !me.problem?.isDenied;
@@ -106,7 +109,7 @@ function write() {
   showOutage(cluster.value, isUnreachable);
   showProblem();
   showFreezes(freezes, plans, me.value, now);
-  showNumbers(overview.value, now);
+  showNumbers(overview.value, failedCount.value, now);
   showFilters(overview.value, rowCount);
   showEmpty(overview, me.value, rowCount);
   showCluster(cluster.value);
@@ -127,7 +130,7 @@ function write() {
 function showProblem() {
   const shownElsewhere = ['unreachable', 'forbidden', !hasToken() && 'unauthenticated'];
   const isUnreported = ({ problem }) => problem && !shownElsewhere.includes(problem.kind);
-  const failed = [overview, frozen, me, cluster, past, usage].find(isUnreported);
+  const failed = [overview, failedCount, frozen, me, cluster, past, usage].find(isUnreported);
   // Report this explicitly, because missing banners would suggest that nothing is frozen.
   const lacksFreezes = frozen.problem && !frozen.problem.isDenied && frozen.problem.kind !== 'unreachable';
   fillOrHide(byId('problem'), lacksFreezes && 'Freezes could not be loaded. ', failed && sentence(failed.problem.message));
@@ -143,6 +146,7 @@ function onEvent(kind, event) {
   const isFreeze = kind === 'frozen' || kind === 'thawed';
   if (isFreeze) frozen.refresh();
   overview.refresh();
+  failedCount.refresh();
   past.refresh();
   if (!isFreeze && event.lock !== routed.lock) return;
   lock.refresh();
@@ -184,6 +188,7 @@ function route() {
     overview.restart();
   }
   if (now.prefix !== before.prefix) {
+    failedCount.reset();
     past.reset();
     follow();
   }

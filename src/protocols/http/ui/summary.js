@@ -1,6 +1,6 @@
 // The counts and the state filter above the lock list, and the placeholder for an empty list.
 
-import { hasToken } from './api.js';
+import { call, hasToken } from './api.js';
 import { clientLabel } from './clients.js';
 import { commandBox, endpointOption } from './command.js';
 import { button, byId, fillOrHide, link, make, named } from './dom.js';
@@ -20,12 +20,24 @@ export const FILTERS = new Map([
 
 const figure = (className, value, ...label) => make('li', className, make('b', '', value), ' ', label);
 
-/** Shows the counts of an overview, or hides them for `null`. */
-export function showNumbers(overview, now) {
+/** Fetches the number of locks under the selected prefix whose last run has failed. */
+export async function readFailedCount(signal) {
+  const query = new URLSearchParams({ prefix: shown().prefix, state: 'failed', limit: 1 });
+  return (await call('GET', `/v1/overview?${query}`, signal)).found;
+}
+
+function failedFigure(count) {
+  const label = [make('b', '', number(count)), count === 1 ? ' failed job' : ' failed jobs'];
+  return make('li', 'failed', link(address({ state: 'failed', find: '' }), '', label));
+}
+
+/** Shows the counts of an overview and the number of failed jobs, or hides them for a `null` overview. */
+export function showNumbers(overview, failedCount, now) {
   const { held, waiting, longest } = overview ?? {};
   fillOrHide(byId('numbers'), overview && [
     figure('', number(held), held === 1 ? 'lock held' : 'locks held'),
     figure(waiting ? 'waiting' : '', number(waiting), waiting === 1 ? 'waiter' : 'waiters'),
+    failedCount > 0 && failedFigure(failedCount),
     longest && figure('longest', duration(now - longest.from), 'longest wait', make('span', '', ': ', clientLabel(longest), ' for ', lockLink(longest.lock))),
   ]);
 }

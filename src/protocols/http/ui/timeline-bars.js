@@ -1,7 +1,7 @@
 // Draws timelines as bars, with tooltips for mouse, touch, keyboard and screen readers.
 
 import { clusterNow } from './api.js';
-import { because, endCauseOf, endReasonOf, isLost, linked, purposeOf, otherMetadataOf, clientLabel, clientText } from './clients.js';
+import { because, endCauseOf, endReasonOf, hasFailed, isLost, linked, purposeOf, otherMetadataOf, clientLabel, clientText } from './clients.js';
 import { between, make, named } from './dom.js';
 import { escapeLine } from './escape.js';
 import { WAIT_MS, joined, ticks } from './intervals.js';
@@ -61,7 +61,7 @@ const VERBS = { hold: 'held by', wait: 'requested by', frozen: 'frozen by' };
 
 function bar(kind, group, range) {
   const [first, ...others] = group.all;
-  const isBad = kind === 'hold' && group.all.some((it) => isLost(it.grant) || it.grant.result);
+  const isBad = kind === 'hold' && group.all.some((it) => isLost(it.grant) || hasFailed(it.grant));
   const element = positioned(make('span', `bar ${kind}${isBad ? ' lost' : ''}`), group, range);
   element.setAttribute('role', 'img');
   // The full label is built on focus, because building it for thousands of bars is slow.

@@ -29,11 +29,13 @@ export async function readHistory(query, signal, earlier) {
   return past;
 }
 
-/** Returns the time range to draw, and a lane for each lock in `locks` or in the history. */
+/** Returns the time range to draw, and a lane for each lock in `locks`. */
 export function timelineOf(past, locks, freezes) {
   const now = clusterNow();
   const holds = past ? [...past.ended.values(), ...past.held.map((grant) => spanOf(grant, now))] : [];
-  const all = gathered(holds, locks, now);
+  // The history can have thousands of other locks, which would slow down every redraw.
+  const names = new Set(locks.map((lock) => lock.lock));
+  const all = gathered(holds.filter((hold) => names.has(hold.name)), locks, now);
   const earliest = all.flatMap((lock) => [...lock.holds, ...lock.waits]).reduce((least, it) => Math.min(least, it.from), now);
   const from = now - rangeFor(earliest, now, Number(byId('range').value) * 3_600_000);
   const inForce = freezes.map((grant) => ({ name: grant.name, from: Date.parse(grant.since), until: now, isNow: true, grant }));
