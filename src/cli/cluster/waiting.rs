@@ -506,8 +506,8 @@ async fn show_in_log(
     sleep(LOG_AFTER).await;
     loop {
         // The borrow blocks updates of the positions, so it ends before the next `await`. The
-        // fencing tokens identify the holders and freezes that block the request.
-        let (line, logged_tokens) = {
+        // obstacles decide when the next line is due.
+        let (line, logged) = {
             let positions = positions.borrow_and_update();
             let line = match request.displayed_position(&positions) {
                 Some(position) => position.status_line(request),
@@ -515,7 +515,7 @@ async fn show_in_log(
                     format!("waiting for {}: not queued yet", request.names.join(", "))
                 }
             };
-            (line, blocking_tokens(request, &positions))
+            (line, obstacles(request, &positions))
         };
         let repeat_at = Instant::now() + LOG_EVERY;
         note(&format!("oarlock: {line}"));
@@ -523,19 +523,21 @@ async fn show_in_log(
         // A busy lock must not flood the log.
         sleep(LOG_EVERY_MIN).await;
         tokio::select! {
-            _ = positions.wait_for(|latest| blocking_tokens(request, latest) != logged_tokens) => {}
+            _ = positions.wait_for(|latest| obstacles(request, latest) != logged) => {}
             () = sleep_until(repeat_at) => {}
         }
     }
 }
 
-/// Returns the fencing tokens of the holders and freezes of the displayed lock, or `None` if the
-/// request is not known to be queued.
-fn blocking_tokens(request: &LockRequest, positions: &PositionsByLock) -> Option<Vec<u64>> {
+/// Returns the fencing tokens of the holders and freezes of the displayed lock, and whether the first
+/// holder has a warning. Returns `None` if the request is not known to be queued.
+fn obstacles(request: &LockRequest, positions: &PositionsByLock) -> Option<(Vec<u64>, bool)> {
     let queued = &request.displayed_position(positions)?.queued;
-    let holder_tokens = queued.place.why.holders.iter().map(|holder| holder.token);
+    let holders = &queued.place.why.holders;
+    let has_warning = holders.first().is_some_and(|holder| holder.warning().is_some());
+    let holder_tokens = holders.iter().map(|holder| holder.token);
     let freeze_tokens = queued.freezes.iter().flatten().map(|freeze| freeze.token);
-    Some(holder_tokens.chain(freeze_tokens).collect())
+    Some((holder_tokens.chain(freeze_tokens).collect(), has_warning))
 }
 
 /// Formats the status line: queue position, estimated wait, and current holder. `age` is the time

@@ -317,15 +317,16 @@ impl DelayCause {
     }
 }
 
-/// Formats the holders of a lock and the reason as a sentence fragment. Returns `None` if there is
-/// no holder.
+/// Formats the holders of a lock as a sentence fragment, with the reason and the warning of the
+/// first. Returns `None` if there is no holder.
 pub(crate) fn held_by(holders: &[Holder]) -> Option<String> {
     let (first, others) = holders.split_first()?;
     let name = who(&first.owner, &first.metadata);
     let and_others =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let reason = reason_suffix(first.metadata.get("reason"));
-    Some(escape_line(&format!("held by {name}{and_others}{reason}")))
+    let warning = first.warning().map(|warning| format!(", {warning}")).unwrap_or_default();
+    Some(escape_line(&format!("held by {name}{and_others}{reason}{warning}")))
 }
 
 /// Formats the owner, duration and reason of each freeze as a sentence fragment.

@@ -65,7 +65,7 @@ struct MetadataWithResult {
     result: Option<WorkResult>,
 }
 
-fn result_in(metadata: &Metadata) -> Option<WorkResult> {
+pub(super) fn result_in(metadata: &Metadata) -> Option<WorkResult> {
     let name = metadata.get(RESULT_KEY)?;
     [WorkResult::Failed, WorkResult::Stopped].into_iter().find(|result| result.as_str() == name)
 }

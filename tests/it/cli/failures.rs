@@ -35,6 +35,28 @@ fn history_shows_failure_of_job_that_joined_its_pipeline() {
 }
 
 #[test]
+fn waiter_is_told_when_command_of_holder_fails() {
+    let shell = Shell::new();
+    let wait_for_log = |text: &str| {
+        eventually(text, || {
+            let log = fs::read_to_string(shell.cluster.dir.path().join("waiter.log")).ok()?;
+            log.contains(text).then_some(())
+        });
+    };
+    shell.run_expecting(0, "oarlock acquire failures/told --as told --forever");
+    let waiter = shell.start("oarlock run failures/told --wait 1h -- true 2> waiter.log");
+    wait_for_log("held by told");
+
+    shell.run_expecting(1, "oarlock run failures/told --as told --held -- false");
+    wait_for_log("one of its commands has failed");
+    let why = shell.run_expecting(1, "oarlock why failures/told");
+    assert!(!why.contains("renewed"), "the end of a command is no sign of life: {why}");
+
+    shell.run_expecting(0, "oarlock release --as told");
+    wait_expecting(0, waiter);
+}
+
+#[test]
 fn lock_delay_applies_only_if_command_did_not_end_by_itself() {
     let shell = Shell::new();
     for (lock, code, rest, is_delayed) in [

@@ -1,5 +1,5 @@
-//! Runs the reference's recipe for database migrations, and its repair. `tests/clients/examples`
-//! runs the recipe against a real database; here, a script with a chosen result replaces `psql`.
+//! Runs the job and the repair of the guide to database migrations. `tests/clients/examples` runs
+//! them against a real database; here, a script with a chosen result replaces `psql`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,9 @@ use crate::support::markdown::shell_blocks;
 
 #[test]
 fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
-    let blocks = shell_blocks("docs/reference/run.md", "Database migrations");
+    let blocks = ["Run it", "Repair the database"]
+        .map(|heading| shell_blocks("docs/guides/database-migrations.md", heading))
+        .concat();
     let [migrate, repair] = &blocks[..] else { panic!("expected two examples: {blocks:?}") };
 
     let shell = Shell::new();
@@ -28,8 +30,10 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
     shell.run_expecting(0, &in_pipeline(migrate));
     assert!(!is_held(&shell.cluster, "db/schema"), "a success releases the lock");
 
-    for (psql, exit_code) in [("exit 3", 3), ("exit 137", 137)] {
-        set_psql(psql);
+    for (exit_code, warning) in
+        [(3, "one of its commands has failed"), (137, "one of its commands was stopped")]
+    {
+        set_psql(&format!("exit {exit_code}"));
         shell.run_expecting(exit_code, &in_pipeline(migrate));
         // The overview is a stale read.
         eventually("the held lock shows its failure", || {
@@ -42,6 +46,10 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
         shell.run_expecting(0, &in_pipeline("oarlock release"));
         let rerun = shell.run_expecting(1, &in_pipeline(&migrate.replace("15m", "0s")));
         assert!(!rerun.contains("migrated"), "{rerun}");
+
+        assert_contains(&rerun, warning);
+        assert_contains(&shell.run_expecting(1, "oarlock why db/schema"), warning);
+        assert_contains(&shell.run_expecting(0, "oarlock inspect db/schema"), warning);
 
         let lock = shell.json("inspect db/schema");
         let holder =

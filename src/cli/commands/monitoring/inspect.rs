@@ -156,6 +156,9 @@ fn write_holder(text: &mut String, holder: &Holder, clock: &Clock) {
         clock.moment_of(&holder.since),
         permits_suffix(holder.permits)
     );
+    if let Some(warning) = holder.warning() {
+        let _ = writeln!(text, "          {warning}");
+    }
     write_metadata(text, &holder.metadata);
 }
 
@@ -193,7 +196,7 @@ fn permits_suffix(count: Option<u32>) -> String {
 
 fn write_metadata(text: &mut String, metadata: &Metadata) {
     for (key, value) in metadata {
-        // Other lines show the holder name, and that the lock is kept after a failure.
+        // Other lines show the holder name, and that its work has failed.
         if ![HOLDER_KEY, KEPT_KEY, RESULT_KEY].contains(&key.as_str()) {
             let _ = writeln!(text, "          {}: {}", escape_line(key), escape_line(value));
         }

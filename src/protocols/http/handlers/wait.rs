@@ -1,5 +1,6 @@
 //! Streams the progress of a waiting acquire as server-sent events: `queued` whenever its queue
-//! position or the lock's freezes change, then `granted` or `refused`.
+//! position, the lock's freezes or the warning about its holder change, then `granted` or
+//! `refused`.
 //!
 //! The acquire is the same service call as without events. If the client closes the stream, the
 //! call is dropped and the disconnect is recorded in the log.
@@ -32,8 +33,8 @@ use tokio::sync::watch;
 use super::acquire_result::{self, AcquireContext};
 use super::sse;
 use crate::http::app::App;
-use crate::http::wire::contention;
 use crate::http::wire::error::ApiError;
+use crate::http::wire::{contention, translate};
 
 /// An acquire that completes within this time produces no `queued` event.
 const FIRST_EVENT_DELAY: Duration = Duration::from_millis(50);
@@ -58,8 +59,8 @@ struct PositionTracker {
     name: LockName,
     lease_id: LeaseId,
     snapshots: Option<watch::Receiver<Arc<QueueSnapshot>>>,
-    /// The position and the freeze tokens that the last event reported.
-    last_sent: Option<(u64, Vec<Token>)>,
+    /// The position, the freeze tokens and the first holder's warning that the last event reported.
+    last_sent: Option<(u64, Vec<Token>, Option<String>)>,
 }
 
 /// The data of a `queued` event. The lease id authorizes leaving the queue and releasing the lock,
@@ -218,11 +219,14 @@ impl PositionTracker {
         Self { name, lease_id, snapshots: None, last_sent: None }
     }
 
-    /// Returns a `queued` event if the position or the freezes have changed since the last event.
+    /// Returns a `queued` event if it has news for the client since the last event.
     fn event(&mut self, app: &App, snapshot: &QueueSnapshot) -> Option<QueuedEvent> {
         // The request is missing if it is not queued yet on this node, or has left the queue.
         let position = app.service.queue_positions.position(snapshot, self.lease_id)?;
-        let current = Some((position, snapshot.frozen_by.clone()));
+        let now = snapshot.read_at;
+        let first_holder = snapshot.view.holders.first();
+        let warning = first_holder.and_then(|holder| translate::holder(holder, now).warning());
+        let current = Some((position, snapshot.frozen_by.clone(), warning));
         if self.last_sent == current {
             return None;
         }
@@ -230,11 +234,11 @@ impl PositionTracker {
 
         let contention = contention::of_view(&snapshot.view);
         let waiters_ahead = position.saturating_sub(1);
-        let explanation = app.explain_locally(&contention, waiters_ahead, snapshot.view.now);
+        let explanation = app.explain_locally(&contention, waiters_ahead, now);
         let estimate_ms = explanation.estimate_ms;
         let place = Place { lock: self.name.to_string(), position, estimate_ms, why: explanation };
         let lease_id = self.lease_id.to_string();
-        let freezes = app.freezes_covering(&self.name, snapshot.view.now);
+        let freezes = app.freezes_covering(&self.name, now);
         Some(QueuedEvent { place, lease_id, freezes })
     }
 }

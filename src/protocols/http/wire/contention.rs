@@ -129,6 +129,8 @@ fn describe_obstacles(
     // A job that has failed may keep its lock, until somebody releases it.
     if contention.holders.iter().any(is_kept) {
         parts.push(describe_kept(&contention.name));
+    } else if let Some(holder) = contention.holders.first() {
+        parts.extend(translate::holder(holder, now).warning());
     }
     match contention.queue_length {
         0 if is_delayed => {}
@@ -196,7 +198,10 @@ fn describe_holders(contention: &Contention, now: LeaseTime, is_reserved: bool) 
     let Some(holder) = contention.holders.first() else { return "no holder".to_owned() };
     let owner = translate::who(&holder.owner, &holder.metadata);
 
-    let renewal = if holder.renewed_at > holder.granted_at {
+    // The expiry of a command renews its named holder. If that holder never expires, a recent
+    // renewal would suggest that a dead client is alive, and nothing would correct it.
+    let is_sign_of_life = !translate::holder(holder, now).outlives_its_client();
+    let renewal = if is_sign_of_life && holder.renewed_at > holder.granted_at {
         format!("renewed {} ago, ", span_ms(now.ms_since(holder.renewed_at)))
     } else {
         String::new()

@@ -1,17 +1,20 @@
 //! Publishes queue positions to the streams of waiting clients.
 //!
 //! Recomputing every position after each grant would be expensive for a long queue. Instead, one
-//! task per watched lock polls it every second, and wakes the streams only if the lock or a freeze
-//! has changed. Each stream then reads its own position, so that the waiters without a stream cost
-//! nothing. Positions come from the local state, even on a follower, and are only displayed.
+//! task per watched lock polls it every second, and wakes the streams only if the lock, a freeze or
+//! the status of the first holder has changed. Each stream then reads its own position, so that the
+//! waiters without a stream cost nothing. Positions come from the local state, even on a follower,
+//! and are only displayed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use oarlock_core::command::RESULT_KEY;
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::HOLDERS_SHOWN_MAX;
 use oarlock_core::query::{LeaseView, LockView};
+use oarlock_core::time::LeaseTime;
 use tokio::sync::watch;
 
 use crate::replicator::Replicator;
@@ -26,6 +29,17 @@ pub struct QueueSnapshot {
     pub view: LockView,
     /// The tokens of the freezes that cover the lock.
     pub frozen_by: Vec<Token>,
+    /// The lease clock at the time of the read. The time of `view` is that of the last log entry.
+    pub read_at: LeaseTime,
+}
+
+impl QueueSnapshot {
+    /// Returns what waiters are told about the first holder, and what changes without a new
+    /// revision: the result of its failed work, and the whole minutes since its last renewal.
+    fn holder_status(&self) -> Option<(Option<&str>, u64)> {
+        let holder = self.view.holders.first()?;
+        Some((holder.metadata.get(RESULT_KEY), self.read_at.ms_since(holder.renewed_at) / 60_000))
+    }
 }
 
 type Sender = watch::Sender<Arc<QueueSnapshot>>;
@@ -100,7 +114,8 @@ impl QueuePositions {
             // A waiter that joins the grant of its named holder leaves the queue without a revision.
             let has_changed = published.view.revision != current.view.revision
                 || published.view.queue_length != current.view.queue_length
-                || published.frozen_by != current.frozen_by;
+                || published.frozen_by != current.frozen_by
+                || published.holder_status() != current.holder_status();
             if has_changed {
                 *published = Arc::new(current);
             }
@@ -110,7 +125,9 @@ impl QueuePositions {
     }
 
     fn read(&self, name: &LockName) -> QueueSnapshot {
+        let read_at = self.replicator.lease_now();
         self.replicator.with_machine(|machine| QueueSnapshot {
+            read_at: read_at.max(machine.now()),
             view: machine.lock(name, HOLDERS_SHOWN_MAX, 0),
             frozen_by: machine
                 .freezes_over(name)

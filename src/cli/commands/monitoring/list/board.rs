@@ -263,7 +263,7 @@ impl Board {
             let reason = if holder.metadata.contains_key(KEPT_KEY) {
                 Some("job failed; needs a manual release".to_owned())
             } else {
-                holder.metadata.get("reason").cloned()
+                holder.warning().or_else(|| holder.metadata.get("reason").cloned())
             };
             (reason, describe_holders(lock, holder), format_age(holder.held_ms))
         } else if let Some(freeze) = freeze {
