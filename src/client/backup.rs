@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::{Method, StatusCode};
+use oarlock_core::timing::{CLIENT_BACKUP_STALL_MAX, HEDGE_DELAY};
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,12 +20,9 @@ use crate::transport::budget::Lane;
 use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, is_streamed_success, request_head,
 };
-use crate::transport::hedge::{AttemptContext, HEDGE_DELAY, deadline_after};
+use crate::transport::hedge::{AttemptContext, deadline_after};
 use crate::wire::BackupProgress;
 
-/// Time limit for a node that makes no progress on its backup. The node itself aborts after two
-/// minutes.
-const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 /// Interval between progress queries.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The download fails after this long without data.
@@ -92,7 +90,7 @@ impl Client {
             let result = tokio::select! {
                 result = request_backup(&mut connection) => result,
                 () = self.wait_for_stall(node, &mut observe) => {
-                    let seconds = STALL_TIMEOUT.as_secs();
+                    let seconds = CLIENT_BACKUP_STALL_MAX.as_secs();
                     let reason = format!("the backup made no progress within {seconds} s");
                     Err(AttemptError::NotApplied(reason))
                 }
@@ -149,14 +147,14 @@ impl Client {
         Ok(())
     }
 
-    /// Completes once the node has made no progress for [`STALL_TIMEOUT`].
+    /// Completes once the node has made no progress for [`CLIENT_BACKUP_STALL_MAX`].
     async fn wait_for_stall(&self, node: usize, observe: &mut (impl FnMut(&str, u64) + Send)) {
         // What was left when the node last made progress.
         let mut entries_left = u64::MAX;
         let mut rows_left = u64::MAX;
         let mut progressed_at = Instant::now();
 
-        while progressed_at.elapsed() < STALL_TIMEOUT {
+        while progressed_at.elapsed() < CLIENT_BACKUP_STALL_MAX {
             sleep(PROGRESS_INTERVAL).await;
 
             // Older releases do not report progress.

@@ -22,6 +22,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
+use oarlock_core::timing::HEDGE_DELAY;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ use crate::clock::{ms, since_boot};
 use crate::config::options::Options;
 use crate::transport::binding::ClusterBinding;
 use crate::transport::copies::CopyTracker;
-use crate::transport::hedge::{AttemptLog, HEDGE_DELAY, RESEND_INTERVAL, deadline_after};
+use crate::transport::hedge::{AttemptLog, RESEND_INTERVAL, deadline_after};
 use crate::transport::nodes::Nodes;
 use crate::transport::wait_budget::WaitQueue;
 use crate::wire::{ClusterId, Problem};

@@ -219,6 +219,7 @@ pub mod query;
 mod rules;
 pub mod snapshot;
 mod state;
+pub mod timing;
 mod types;
 
 pub use crate::rules::named;

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
+use oarlock_core::timing::is_shorter;
 use oarlock_observe::metrics::Metrics;
 use oarlock_protocols::http;
 use oarlock_protocols::net::connections::ConnectionTable;
 use oarlock_protocols::net::csrf::TrustedHosts;
 use oarlock_protocols::net::listener::{self, Limits};
+use oarlock_protocols::net::protocol::LAST_REQUEST_WAIT;
 use oarlock_protocols::redis::Redis;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_raft::transport::handlers::Handlers;
@@ -36,9 +38,14 @@ use crate::host::ClientListeners;
 use crate::local_peers::SameUserListener;
 use crate::protocols;
 
-/// Time for which a stopping node serves the connections that are still open. It exceeds
-/// `LAST_REQUEST_WAIT`, and is less than the 2 s after which `cluster/haproxy.cfg` can close them.
+/// The shortest time after which `cluster/haproxy.cfg` marks a node that stopped listening as down,
+/// and closes its connections.
+const HAPROXY_DOWN_MIN: Duration = Duration::from_secs(2);
+
+/// Time for which a stopping node serves the connections that are still open.
 const LAME_DUCK_DEADLINE: Duration = Duration::from_millis(1_500);
+const _: () = assert!(is_shorter(LAST_REQUEST_WAIT, LAME_DUCK_DEADLINE));
+const _: () = assert!(is_shorter(LAME_DUCK_DEADLINE, HAPROXY_DOWN_MIN));
 
 /// Time for which a former leader keeps running, so that it responds to the requests that followers
 /// have forwarded to it. Their outcome would otherwise be unknown.

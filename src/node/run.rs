@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture};
+use oarlock_core::timing::is_shorter;
 use oarlock_protocols::net::listener::Acceptor;
 use oarlock_protocols::net::starting::{self, RespondFn};
 use oarlock_protocols::{http, redis};
@@ -25,9 +26,12 @@ use crate::server::{Node, NodeParts, StartParams};
 use crate::startup::FirstStart;
 use crate::store;
 
+/// The longest time after which `cluster/haproxy.cfg` marks a node that does not listen as down.
+const HAPROXY_DOWN_MAX: Duration = Duration::from_secs(3);
+
 /// Time after which a node listens although it is not ready, so that operators can query it.
-/// `cluster/haproxy.cfg` has marked it down after 3 s.
 const LISTEN_DEADLINE: Duration = Duration::from_secs(4);
+const _: () = assert!(is_shorter(HAPROXY_DOWN_MAX, LISTEN_DEADLINE));
 
 /// Interval between two readiness checks of a node that does not listen yet.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -129,7 +129,7 @@ pub struct RaftReplicator {
     connected_at: Mutex<BTreeMap<NodeId, Instant>>,
     is_saving_vote: watch::Receiver<bool>,
     election_blocks: Mutex<ElectionBlocks>,
-    /// Duration of the latest sync of this node's vote, up to `slow_votes::DISK_WAIT_MAX`.
+    /// Duration of the latest sync of this node's vote, up to `DISK_WAIT_MAX`.
     vote_sync_time: Mutex<Duration>,
     disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
     hung_disk: Arc<HungDiskDetector>,

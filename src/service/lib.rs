@@ -82,7 +82,7 @@ pub mod wait_estimate;
 #[cfg(test)]
 mod tests;
 
-pub use rpc::messages::REQUEST_DEADLINE;
+pub use oarlock_core::timing::REQUEST_DEADLINE;
 pub use rpc::request_info::deadline_of;
 
 /// Generates the random 128-bit lease and session ids.

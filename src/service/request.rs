@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::ids::Token;
+use oarlock_core::timing::REQUEST_DEADLINE;
 use tokio::sync::SetOnce;
 
 use crate::access::caller::Caller;
 use crate::pause_detector::Checkpoint;
-use crate::rpc::messages::REQUEST_DEADLINE;
 
 /// The caller, deadline and cancellation that apply to the service calls of one client request.
 #[derive(Debug)]

@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use oarlock_core::limits::WAIT_MS_MAX;
+use oarlock_core::timing::{CLIENT_GRACE_MS, HEDGE_DELAY, LONG_WAIT_MS, WAIT_IDLE_TIMEOUT};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -33,21 +34,11 @@ use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, accepting_events, is_event_stream,
 };
 use crate::transport::event_stream::{EventStream, StreamError};
-use crate::transport::hedge::{
-    AttemptContext, AttemptLog, HEDGE_DELAY, HedgeConfig, deadline_after, hedge,
-};
+use crate::transport::hedge::{AttemptContext, AttemptLog, HedgeConfig, deadline_after, hedge};
 use crate::wire::{Fate, Freeze, Problem};
 
-/// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
-/// Grace period for which the cluster keeps a disconnected waiter queued. It exceeds the time to
-/// detect a hung node and reach another.
-pub(crate) const GRACE_MS: u64 = 20_000;
 /// Interval at which a queued request checks for a rotated credential.
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After a wait of this length, the next acquires skip the multiplexed connection, on which a node
-/// ends a wait after 150 ms.
-const LONG_WAIT_MS: u64 = 120;
 /// The shortest wait that makes the cluster record a rejected request for deduplication.
 pub(crate) const SHORTEST_WAIT_MS: u64 = 1;
 
@@ -151,8 +142,8 @@ impl Client {
             }
 
             // If the credential expires during a wait, the request may still be queued, even if no
-            // event has arrived. The cluster keeps a disconnected waiter for `GRACE_MS`, which
-            // counts anew from this rejection.
+            // event has arrived. The cluster keeps a disconnected waiter for `CLIENT_GRACE_MS`,
+            // which counts anew from this rejection.
             let is_ambiguous = match &result {
                 Ok((_, body)) => is_outcome_unknown(body),
                 Err(error) => !may_be_queued && matches!(error, ClientError::Unknown(_)),
@@ -179,7 +170,7 @@ impl Client {
             let may_rotate = credentials.can_change() && credentials.get().id_token.is_none();
             let may_succeed_later = is_replaced || (may_be_queued && may_rotate);
             if !retries_at_once {
-                if !may_succeed_later || ms(rejected_for) >= GRACE_MS {
+                if !may_succeed_later || ms(rejected_for) >= CLIENT_GRACE_MS {
                     return result;
                 }
                 sleep(ROTATION_POLL_INTERVAL).await;
@@ -222,7 +213,7 @@ impl Client {
 
         let deadline = self.deadline(wait);
         let mut hedge_config =
-            self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+            self.hedge_config(deadline, HEDGE_DELAY, WAIT_IDLE_TIMEOUT, request.is_write());
         request.wait_ends_at = end_of_wait(wait);
         hedge_config.wait_ends_at = request.wait_ends_at;
         let mut attempt_log = self.attempt_log();
@@ -519,7 +510,7 @@ async fn last_event(
 ) -> Result<RawResponse, AttemptError> {
     loop {
         // The node has accepted the request, so it may be queued or granted despite a failure.
-        let event = match events.next_unparsed(IDLE_TIMEOUT).await {
+        let event = match events.next_unparsed(WAIT_IDLE_TIMEOUT).await {
             Ok(event) => event,
             Err(StreamError::Disconnected(reason) | StreamError::Malformed(reason)) => {
                 return Err(AttemptError::Ambiguous(reason));

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use oarlock_core::timing::CLIENT_GRACE_MS;
+
 use crate::acquire::cleanup::PendingAcquire;
-use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::acquire::local_wait::EncodedAcquire;
 use crate::acquire::route::{Route, acquire_by_route};
@@ -75,7 +77,7 @@ impl Client {
         let mut id_source = IdSource::of(&mut request.request.request_id);
 
         // The grace period keeps the request queued while the client reconnects to another node.
-        request.request.grace_ms.get_or_insert(GRACE_MS);
+        request.request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
         // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
         // It may stem from an earlier request, so cancellation must not release it.

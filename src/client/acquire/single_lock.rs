@@ -3,8 +3,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use oarlock_core::timing::CLIENT_GRACE_MS;
+
 use crate::acquire::cleanup::PendingAcquire;
-use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::acquire::local_wait::EncodedAcquire;
 use crate::acquire::route::{Route, to_multi_lock};
@@ -53,7 +55,7 @@ impl Client {
         // This generates a request id if there is none. With the application's own id, there is no
         // cleanup, because the application may retry with it.
         let id_source = IdSource::of(&mut request.request_id);
-        request.grace_ms.get_or_insert(GRACE_MS);
+        request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
         // `pending` cleans up if this future is dropped, or if the outcome stays unknown. It may
         // have to resend the request for that. It takes the multi-lock form, and the route leads

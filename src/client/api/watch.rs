@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
+use oarlock_core::timing::{HEDGE_DELAY, WATCH_IDLE_TIMEOUT};
 use percent_encoding::utf8_percent_encode;
 use tokio::time::sleep;
 
@@ -23,10 +24,8 @@ use crate::transport::connection::{
 };
 use crate::transport::copies::CopyTracker;
 use crate::transport::event_stream::{EventStream, StreamError, StreamEvent};
-use crate::transport::hedge::{AttemptContext, AttemptLog, HEDGE_DELAY, deadline_after, hedge};
+use crate::transport::hedge::{AttemptContext, AttemptLog, deadline_after, hedge};
 
-/// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum delay before reopening a stream. Prevents a busy loop if a node closes each stream
 /// immediately.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(200);
@@ -200,7 +199,7 @@ impl Watch<'_> {
                 return Ok(None);
             };
 
-            match stream.events.next(IDLE_TIMEOUT).await {
+            match stream.events.next(WATCH_IDLE_TIMEOUT).await {
                 Ok(event) if event.kind != "end" => {
                     // An event that is filtered out still advances the revision.
                     self.last_revision = event.revision.or(self.last_revision);
@@ -245,7 +244,7 @@ impl Watch<'_> {
         let deadline = deadline_after(self.client.options.deadline);
         let is_write = false;
         let mut hedge_config =
-            self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
+            self.client.hedge_config(deadline, HEDGE_DELAY, WATCH_IDLE_TIMEOUT, is_write);
         hedge_config.is_local = true;
         let mut attempt_log = AttemptLog::new(Arc::clone(&self.binding), CopyTracker::default());
 

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
+use oarlock_core::timing::ID_TOKEN_BACKOFF_MAX;
 use tokio::runtime::Builder;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
@@ -22,11 +23,8 @@ use tokio::time::sleep;
 use crate::clock::{since_boot, sleep_until};
 use crate::error::IdTokenError;
 
-/// Backoff after the first failed fetch. It doubles up to [`BACKOFF_MAX`].
+/// Backoff after the first failed fetch. It doubles up to [`ID_TOKEN_BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
-/// A fetch that hangs for 5 s and this backoff together take less than 10 s, which bounds the
-/// recovery from an outage of the issuer.
-const BACKOFF_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of attempts to fetch the first token.
 const FIRST_ATTEMPTS_MAX: u32 = 5;
 /// Time after which no further attempt to fetch the first token starts.
@@ -144,7 +142,8 @@ async fn keep_fresh(
                 // Refresh after half of the lifetime, or earlier after a rejection. If the cluster
                 // rejects the new tokens too, the issuer must not be flooded.
                 let refresh_at = since_boot() + (lifetime / 2).clamp(REFRESH_MIN, REFRESH_MAX);
-                let pause = sleep(if was_refreshed_early { BACKOFF_MAX } else { REFRESH_MIN });
+                let pause =
+                    sleep(if was_refreshed_early { ID_TOKEN_BACKOFF_MAX } else { REFRESH_MIN });
                 was_refreshed_early = tokio::select! {
                     () = sleep_until(refresh_at) => false,
                     _ = async { tokio::join!(pause, rejection) } => true,
@@ -152,7 +151,7 @@ async fn keep_fresh(
             }
             Err(error) => {
                 let factor = 2_u32.saturating_pow(failures);
-                let backoff = BACKOFF_MIN.saturating_mul(factor).min(BACKOFF_MAX);
+                let backoff = BACKOFF_MIN.saturating_mul(factor).min(ID_TOKEN_BACKOFF_MAX);
                 failures = failures.saturating_add(1);
 
                 // The application blocks until it has the first token, so those attempts are

@@ -8,10 +8,8 @@
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
+use oarlock_core::timing::JWT_FALLBACK_DURATION;
 use oarlock_text::jwt;
-
-/// Maximum duration of a fallback. The cluster fetches an issuer's keys at most this often.
-const FALLBACK_DURATION: Duration = Duration::from_secs(30);
 
 /// The last JWT that the cluster has accepted, and whether the client presents it. All tokens are
 /// given as `Authorization` headers.
@@ -66,7 +64,7 @@ impl JwtFallback {
 
         let has_other_jwt = self.accepted.is_some() && self.accepted.as_ref() != latest;
         if has_other_jwt {
-            self.presented_until = Some(now + FALLBACK_DURATION);
+            self.presented_until = Some(now + JWT_FALLBACK_DURATION);
         }
         has_other_jwt
     }
@@ -121,9 +119,9 @@ mod tests {
         assert!(fallback.start(jwt(4).as_ref(), NOW));
         assert!(!fallback.start(jwt(4).as_ref(), NOW), "a second rejection is final");
         fallback.on_accepted();
-        assert!(!fallback.end_if_due(|| FALLBACK_DURATION / 2));
+        assert!(!fallback.end_if_due(|| JWT_FALLBACK_DURATION / 2));
         assert_eq!(fallback.presented(), jwt(2).as_ref());
-        assert!(fallback.end_if_due(|| FALLBACK_DURATION));
+        assert!(fallback.end_if_due(|| JWT_FALLBACK_DURATION));
         assert_eq!(fallback.presented(), None);
 
         refresh(&mut fallback, 5);

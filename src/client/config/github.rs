@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};
 use hyper::{Method, StatusCode, Uri};
+use oarlock_core::timing::ID_TOKEN_FETCH_TIMEOUT;
 use oarlock_text::text;
 use percent_encoding::utf8_percent_encode;
 use serde_json::Value;
@@ -29,8 +30,6 @@ use crate::transport::connection::{HttpConnection, SendState, request_head};
 
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const TOKEN_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
-/// Time limit of one request, from connecting to the end of the response.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The lifetime that is assumed for a token without `exp` or `iat`.
 const DEFAULT_LIFETIME: Duration = Duration::from_mins(1);
@@ -133,11 +132,11 @@ impl TokenRequest {
 
     /// Fetches one token. The error says whether a retry can succeed.
     async fn send(&self) -> Result<IdToken, IdTokenError> {
-        let (status, body) = match timeout(FETCH_TIMEOUT, self.exchange()).await {
+        let (status, body) = match timeout(ID_TOKEN_FETCH_TIMEOUT, self.exchange()).await {
             Ok(Ok(response)) => response,
             Ok(Err(reason)) => return Err(IdTokenError::transient(failure_message(&reason))),
             Err(_elapsed) => {
-                let reason = format!("no response within {} s", FETCH_TIMEOUT.as_secs());
+                let reason = format!("no response within {} s", ID_TOKEN_FETCH_TIMEOUT.as_secs());
                 return Err(IdTokenError::transient(failure_message(&reason)));
             }
         };

@@ -4,10 +4,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
+use oarlock_core::timing::{CLIENT_GRACE_MS, HEDGE_DELAY};
 use tokio::time::sleep;
 
 use crate::acquire::cleanup::PendingAcquire;
-use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::acquire::route::{Route, acquire_by_route};
 use crate::client::Client;
@@ -16,7 +17,6 @@ use crate::error::ClientError;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
 use crate::request::id::request_id;
-use crate::transport::hedge::HEDGE_DELAY;
 use crate::wire::{
     AcquireManyRequest, ClaimRequest, Metadata, Mode, Problem, Terms, TtlMs, WithTerms,
 };
@@ -70,7 +70,7 @@ impl Client {
         let request = AcquireManyRequest {
             locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
-            grace_ms: Some(GRACE_MS),
+            grace_ms: Some(CLIENT_GRACE_MS),
             metadata: Some(Metadata::new()),
             ..AcquireManyRequest::default()
         };

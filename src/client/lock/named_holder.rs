@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
+use oarlock_core::timing::CLIENT_GRACE_MS;
 use percent_encoding::utf8_percent_encode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::{ms, since_boot};
@@ -145,7 +146,7 @@ impl HolderClient {
         // caller's own id: the ended lease may then be the result of an earlier call.
         let mut may_queue_again = request.request.request_id.is_none();
         let mut request = self.with_holder_name(request);
-        request.request.grace_ms.get_or_insert(GRACE_MS);
+        request.request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
         // `Application` marks a request as a possible retry. That applies even to a generated id,
         // because an earlier request may have queued the holder. The time in the queue may then

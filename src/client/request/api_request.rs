@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::http::request::Builder;
+use oarlock_core::timing::HEDGE_DELAY;
 use tokio::time::Instant;
 
 use crate::request::json::is_acquire_body;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{BodyCheck, request_head};
-use crate::transport::hedge::HEDGE_DELAY;
 
 /// Specifies whether and how a request may be sent more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use hyper::body::Incoming;
 use hyper::header::CONNECTION;
 use hyper::http::request::Builder;
 use hyper::{Method, Response, StatusCode};
+use oarlock_core::timing::{ATTEMPT_TIMEOUT, HEDGE_DELAY};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
@@ -23,8 +24,7 @@ use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, read_response,
 };
 use crate::transport::hedge::{
-    AttemptContext, AttemptLog, HEDGE_DELAY, HedgeConfig, deadline_after, hedge,
-    no_response_message,
+    AttemptContext, AttemptLog, HedgeConfig, deadline_after, hedge, no_response_message,
 };
 use crate::transport::multiplex::can_multiplex;
 use crate::transport::nodes::Nodes;
@@ -33,9 +33,6 @@ use crate::transport::nodes::Nodes;
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Hedging delays per TTL, so that a renewal can skip multiple unresponsive nodes in time.
 const HEDGES_PER_TTL: u32 = 8;
-/// A node finishes each request within 10 s, so an attempt without a response for this long has
-/// failed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Maximum number of retries after a 401: one with a reloaded identity, one with the last accepted
 /// JWT, and one in case a new JWT ends that fallback immediately.
@@ -207,7 +204,7 @@ impl Client {
         let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
 
         let mut hedge_config =
-            self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
+            self.hedge_config(deadline, request.hedge_delay, ATTEMPT_TIMEOUT, request.is_write());
         // An acquire retries a rate rejection until its wait ends. A local request, such as
         // `/livez`, needs no leader, so its response or silence says nothing about the quorum.
         hedge_config.wait_ends_at = request.wait_ends_at;
@@ -360,7 +357,7 @@ impl Client {
         request.lane = lane;
 
         let mut hedge_config =
-            self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+            self.hedge_config(deadline, HEDGE_DELAY, ATTEMPT_TIMEOUT, request.is_write());
         hedge_config.is_local = request.is_local();
         hedge(&self.nodes, hedge_config, attempt_log, |context| self.probe(&request, context)).await
     }
@@ -412,7 +409,7 @@ impl Client {
         let mut attempt_log = self.attempt_log();
         let mut backoff = Backoff::new();
         let hedge_config =
-            self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+            self.hedge_config(deadline, HEDGE_DELAY, ATTEMPT_TIMEOUT, request.is_write());
 
         // Stop shortly before the deadline: it would cut a write off, and make its outcome unknown.
         while !hedge_config.is_too_late(&attempt_log, Instant::now()) {

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use oarlock_core::timing::HEDGE_DELAY;
 use oarlock_text::jwt;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -46,10 +47,6 @@ use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
 use crate::transport::replacement::ForeignCluster;
 
-/// Time without a response after which the request is also sent to the next node. A healthy node
-/// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
-/// is slow.
-pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// Resend interval of a renewal or release, unless its lease has too little time for that.
 pub(crate) const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Concurrent attempts allowed even with fewer endpoints. One endpoint may be a load balancer or a

@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes, BytesMut};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
+use oarlock_core::timing::MULTIPLEXED_IDLE_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
@@ -42,9 +43,6 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 /// Time limit for the protocol upgrade.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 const HEADERS_MAX: usize = 16;
-/// Idle time after which the connection is no longer used. A node closes it after 75 s, which would
-/// fail a request sent at that moment.
-const UNUSED_MAX: Duration = Duration::from_mins(1);
 /// Header with the number of a request and its response. A node advertises support by including it
 /// in the upgrade response.
 const CALL_NUMBER_HEADER: &str = "oarlock-call";
@@ -178,7 +176,7 @@ impl MultiplexedConnection {
         let state = self.0.state();
         !state.is_closed
             && state.cluster_id == cluster_id
-            && since_boot().saturating_sub(state.used_at) < UNUSED_MAX
+            && since_boot().saturating_sub(state.used_at) < MULTIPLEXED_IDLE_MAX
     }
 
     /// Queues a request and returns a future for its response, or `None` if the connection is

@@ -1,7 +1,7 @@
 //! Evidence that the cluster has lost its quorum, for the messages of failed calls and lost locks.
 //!
-//! A node without a leader holds a request for up to 10 s before it responds with `no-leader`. Many
-//! requests end earlier, and the other nodes only refuse the connection, so the errors of the
+//! A node without a leader holds a request until its deadline, and then responds with `no-leader`.
+//! Many requests end earlier, and the other nodes only refuse the connection, so the errors of the
 //! attempts would not show the cause. The evidence is shared by all requests of a client, because a
 //! lock is lost while its renewal is still in flight.
 

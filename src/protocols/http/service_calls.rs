@@ -10,6 +10,7 @@ use oarlock_client::wire;
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::query::{LeaseView, LockView};
+use oarlock_core::timing::MULTIPLEXED_WAIT_MAX;
 use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::gateway::reads::duplicates::DedupKey;
 use oarlock_service::rpc::command_info::CommandInfo;
@@ -26,10 +27,6 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A request that is still not queued is polled again after this fraction of its time so far, if
 /// that is longer. Thousands of requests may be behind a backlog, and their polls would prolong it.
 const QUEUE_POLL_BACKOFF_DIVISOR: u32 = 8;
-
-/// Maximum time that an acquire waits for its lock on a multiplexed connection. It is below the 250
-/// ms after which the Rust client treats a node as unresponsive.
-const MULTIPLEXED_WAIT_MAX: Duration = Duration::from_millis(150);
 
 /// Identifies the queue entry of an acquire: by its own lease id or, if the acquire is a retry, by
 /// the deduplication key that it shares with the original request.

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use oarlock_core::timing::HALF_CLOSE_WINDOW;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::pause_detector::ProcessPauseDetector;
 use oarlock_service::request::{Cancellation, RequestContext};
@@ -37,12 +38,6 @@ use super::arrivals::ArrivalTracker;
 use super::connections::ConnectionSlot;
 use super::protocol::{ClientStream, Peer};
 use super::turns::Turn;
-
-/// EOF within this time after the last data is a half-close. A later EOF is a disconnect.
-///
-/// Tools that half-close do so within a few milliseconds, while the shortest timeout of common
-/// clients is 100 ms.
-const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(75);
 
 /// EOF is a disconnect if a request has waited this long, even if more data has just arrived.
 ///

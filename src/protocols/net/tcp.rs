@@ -32,6 +32,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of unacknowledged keep-alive probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 3;
 
+// A dead peer is detected after the same time, whether the kernel counts probes or time.
+const _: () = assert!(
+    KEEPALIVE_IDLE.saturating_add(KEEPALIVE_INTERVAL.saturating_mul(KEEPALIVE_PROBES)).as_millis()
+        == DEAD_PEER_MS as u128
+);
+
 /// Returns the acceptor for a listening socket. With `certs`, it accepts only TLS.
 pub fn acceptor(listener: TcpListener, certs: Option<Arc<CertStore>>) -> Box<dyn Acceptor> {
     let tls =

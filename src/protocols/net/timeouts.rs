@@ -1,7 +1,7 @@
 //! Read and write timeouts that depend on the state of an HTTP connection.
 //! ```text
 //!  idle -> first byte -> reading head -> serving -> response sent -> idle
-//!  `IDLE_TIMEOUT`        `HEAD_TIMEOUT`  (the request's own deadlines)
+//!  idle timeout          `HEAD_TIMEOUT`  (the request's own deadlines)
 //! ```
 //!
 //! hyper's header timeout cannot be used, because it includes the idle time between requests.
@@ -16,6 +16,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use oarlock_core::timing::CONNECTION_IDLE_TIMEOUT;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -23,8 +24,6 @@ use super::disconnect::{Client, WatchedStream};
 use super::protocol::ClientStream;
 use super::slow_reader::WriteTimeoutMode;
 
-/// Maximum idle time between two requests.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Maximum time from the first byte of a request to the end of its head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for which a write may block, unless slow readers are allowed.
@@ -58,7 +57,7 @@ pub(crate) struct TimeoutStream {
 
 impl TimeoutStream {
     pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
-        let read_timer = Box::pin(sleep(IDLE_TIMEOUT));
+        let read_timer = Box::pin(sleep(CONNECTION_IDLE_TIMEOUT));
         Self {
             stream: WatchedStream::new(stream, client),
             head_phase: None,
@@ -124,7 +123,7 @@ impl TimeoutStream {
         let is_in_head = self.head_phase == Some(phase);
         if self.deadline_state != (phase, is_in_head) {
             self.deadline_state = (phase, is_in_head);
-            let timeout = if is_in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
+            let timeout = if is_in_head { HEAD_TIMEOUT } else { CONNECTION_IDLE_TIMEOUT };
             self.read_deadline = Instant::now() + timeout;
             if self.read_deadline < self.read_timer.deadline() {
                 self.read_timer.as_mut().reset(self.read_deadline);
@@ -301,7 +300,7 @@ mod tests {
         let (head_start, head_timeout) = (Duration::from_secs(154), HEAD_TIMEOUT);
         let elapsed = at - started;
         assert!(
-            (head_start + head_timeout..head_start + head_timeout + IDLE_TIMEOUT / 10)
+            (head_start + head_timeout..head_start + head_timeout + CONNECTION_IDLE_TIMEOUT / 10)
                 .contains(&elapsed)
         );
     }

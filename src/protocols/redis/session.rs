@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use oarlock_core::ids::{LeaseId, LockName, Owner};
 use oarlock_core::query::KeyView;
+use oarlock_core::timing::REDIS_DEADLINE;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::access::PresentedCredential;
@@ -31,11 +32,6 @@ use crate::net::disconnect::Client;
 use crate::net::owner::{owner, with_subject};
 use crate::net::protocol::Peer;
 
-/// Deadline of a request to the leader.
-///
-/// It is long enough for a failover, which takes about 0.9 s. It is shorter than the 2 s timeout of
-/// common clients, so that they receive `LOADING` and retry.
-pub(super) const DEADLINE: Duration = Duration::from_millis(1_800);
 /// Capacity of each [`LruCache`].
 const CACHE_ENTRIES_MAX: usize = 1_000;
 
@@ -211,7 +207,7 @@ impl Session {
             registration: shared.clients.add(id, peer.address, peer.local_address, client.clone()),
             // The caller is anonymous at first. The deadline is shorter than the timeout of common
             // clients, so that they get an error which they retry.
-            request: client.request(Caller::default()).within(DEADLINE),
+            request: client.request(Caller::default()).within(REDIS_DEADLINE),
             client,
             is_authenticated: false,
             id,

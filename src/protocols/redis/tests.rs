@@ -175,7 +175,8 @@ async fn owner_from_another_protocol_is_escaped_in_replies() {
     use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
     use oarlock_core::ids::{LockName, Metadata, Owner};
     use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
-    use oarlock_service::rpc::messages::{REQUEST_DEADLINE, RpcRequest};
+    use oarlock_service::REQUEST_DEADLINE;
+    use oarlock_service::rpc::messages::RpcRequest;
 
     let node = node();
     let acquire = Acquire {

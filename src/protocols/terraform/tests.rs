@@ -251,7 +251,8 @@ async fn large_state_is_uploaded_with_four_chunks_per_commit() {
 
 #[tokio::test]
 async fn chunks_of_large_state_are_deleted_with_it() {
-    use oarlock_service::rpc::messages::{Query, REQUEST_DEADLINE, ResponseBody, RpcRequest};
+    use oarlock_service::REQUEST_DEADLINE;
+    use oarlock_service::rpc::messages::{Query, ResponseBody, RpcRequest};
 
     let node = node();
     let count = async || {
@@ -400,7 +401,8 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
     use oarlock_core::command::Command;
     use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
     use oarlock_core::time::{Grace, LockDelay, Wait};
-    use oarlock_service::rpc::messages::{REQUEST_DEADLINE, RpcRequest};
+    use oarlock_service::REQUEST_DEADLINE;
+    use oarlock_service::rpc::messages::RpcRequest;
 
     let node = node();
     let acquire = Command::from(Acquire {

@@ -14,12 +14,12 @@
 
 use std::time::Duration;
 
+use oarlock_core::timing::DISK_WAIT_MAX;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::index_of;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
-use super::slow_votes::DISK_WAIT_MAX;
 use super::{RaftReplicator, own_leader_id, ticks_every};
 use crate::clock;
 

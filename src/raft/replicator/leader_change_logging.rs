@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use oarlock_service::gateway::admin::status::READY_STALENESS_MAX;
 use oarlock_service::replicator::Leadership;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
@@ -15,9 +16,6 @@ use tokio::time::Instant;
 
 use super::{RaftReplicator, ticks_every};
 use crate::clock;
-
-/// Maximum age of the last contact at which a leader is considered reachable, as for `/readyz`.
-const CONTACT_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Time for which a missing leader is not logged, because an election completes within it.
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
@@ -113,7 +111,7 @@ impl LeaderLog {
         // starts at this call, unless one has started already.
         let contact_at = now.checked_sub(age.unwrap_or_default()).unwrap_or(now);
 
-        let is_reachable = age.is_some_and(|age| age <= CONTACT_AGE_MAX);
+        let is_reachable = age.is_some_and(|age| age <= READY_STALENESS_MAX);
         if is_reachable {
             self.reached_at = contact_at;
             // The longer grace period of the startup ends with the first contact.

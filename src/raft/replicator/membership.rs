@@ -5,8 +5,8 @@
 //! the request is cancelled between the two, the current leader completes the change.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
+use oarlock_core::timing::PROMOTION_WAIT_MAX;
 use oarlock_service::replicator::{MemberChange, MemberStatus, ProposeError};
 use oarlock_service::rpc::messages::{KnownMember, MembershipError, NodeId, TransferResult};
 use oarlock_storage::types::{Member, StoredMembership, TypeConfig, index_of};
@@ -20,9 +20,6 @@ use super::transfer::acknowledged_within;
 use super::{RaftReplicator, STOPPING};
 use crate::clock;
 use crate::convert::to_raft_member;
-
-/// Maximum wait for a learner to catch up before its promotion. The client may retry.
-const CATCH_UP_MAX: Duration = Duration::from_secs(7);
 
 /// With fewer voters, a single failure stops the cluster.
 const VOTERS_MIN: usize = 3;
@@ -253,7 +250,7 @@ impl RaftReplicator {
             }
             Ok(Ok(()))
         };
-        if let Ok(result) = timeout(CATCH_UP_MAX, caught_up).await {
+        if let Ok(result) = timeout(PROMOTION_WAIT_MAX, caught_up).await {
             return result;
         }
 

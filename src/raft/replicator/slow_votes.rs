@@ -15,6 +15,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use oarlock_core::timing::DISK_WAIT_MAX;
 use oarlock_storage::mutex::lock;
 use tokio::time::sleep;
 
@@ -23,11 +24,6 @@ use crate::clock;
 
 /// Length of the pause after a vote is synced, as a multiple of the time that the sync took.
 const PAUSE_SYNCS: u32 = 3;
-
-/// Upper bound of every measured wait for the disks, and of the pause. A node is idle for one sync
-/// of its peers at a time, so elections succeed as long as a sync is shorter than this. It leaves
-/// time for an election within the 10 s in which a cluster recovers from a stall.
-pub(super) const DISK_WAIT_MAX: Duration = Duration::from_secs(6);
 
 impl RaftReplicator {
     /// Pauses elections around each sync of this node's vote. Never returns.

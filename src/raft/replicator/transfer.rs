@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use oarlock_core::timing::TRANSFER_WAIT_MAX;
 use oarlock_service::replicator::{ProposeError, Replicator};
 use oarlock_service::rpc::messages::{NodeId, TransferResult};
 use oarlock_storage::mutex::lock;
@@ -14,9 +15,6 @@ use crate::clock;
 /// Number of leader leases to wait for a transfer. If the target does not take over, an ordinary
 /// election follows.
 const TRANSFER_LEASES: u32 = 4;
-
-/// Upper bound of that wait, so that the request completes within its deadline.
-const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(8);
 
 impl RaftReplicator {
     /// Returns the other responsive voters, ordered by increasing replication lag.

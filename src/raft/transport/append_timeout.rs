@@ -10,10 +10,13 @@ use std::time::Duration;
 
 use oarlock_storage::mutex::lock;
 
+use crate::transport::connection::silence_max;
+use crate::transport::wire::Purpose;
+
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Pings end a connection that is silent for this long in any case.
-pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT_MAX: Duration = silence_max(Purpose::Append);
 
 /// The adaptive time for which the Raft leader waits for one follower's response to an append
 /// before it reconnects.

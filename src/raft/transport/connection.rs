@@ -16,6 +16,7 @@ use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use oarlock_core::timing::is_shorter;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
 use tokio::io::AsyncRead;
@@ -27,6 +28,7 @@ use crate::clock;
 use crate::transport::frame::{self, FrameReader, FramedStream};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
+use crate::transport::session::SILENCE_MAX;
 use crate::transport::verification::{ConnectionGuard, displaced};
 use crate::transport::wire::{self, KIND_RESPONSE, Purpose, Request, Response};
 
@@ -51,6 +53,11 @@ pub(super) const fn silence_max(purpose: Purpose) -> Duration {
         Purpose::Append | Purpose::Snapshot => Duration::from_secs(10),
     }
 }
+
+// Pings keep a healthy connection from timing out at either end.
+const _: () = assert!(is_shorter(PING_INTERVAL, silence_max(Purpose::Control)));
+const _: () = assert!(is_shorter(PING_INTERVAL, silence_max(Purpose::Append)));
+const _: () = assert!(is_shorter(PING_INTERVAL, SILENCE_MAX));
 
 /// A stream whose handshake is complete. There is no guard if the peer is not a member yet.
 pub(super) type AcceptedStream = (FramedStream, Option<ConnectionGuard>);

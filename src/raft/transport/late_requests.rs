@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use oarlock_core::time::ms;
+use oarlock_core::timing::{TRANSIT_STEP_MS, TRANSIT_TOLERANCE_MS};
 use tokio::time::Instant;
 
 use super::frame::FrameTransfer;
@@ -30,15 +31,6 @@ const TIMED: u64 = 1 << 63;
 /// The low bits of a timed id, which distinguish the requests of one millisecond. Part of the peer
 /// protocol.
 const COUNTER_BITS: u32 = 20;
-
-/// A request is late if it takes this much longer than usual. A client that closes its connection
-/// within 75 ms of its request does not count as disconnected, so a shorter delay hides no disconnect
-/// unless the request had already waited at the gateway.
-const TOLERANCE_MS: i64 = 50;
-
-/// Maximum rise of the usual transit after a single slow request. Together with the tolerance, it
-/// stays within those 75 ms.
-const STEP_MS: i64 = 25;
 
 /// The slowest transfer that does not make a request late, which is 8 Mbit/s. Small requests set the
 /// usual transit, so without this allowance every copy of a large one could be rejected.
@@ -122,7 +114,7 @@ impl TransitTracker {
         // Only the measured transfer is excused, so that a large request cannot hide a stall that
         // came before its first byte.
         let transfer_ms = ms(transfer.duration).min(transfer.bytes as u64 / BYTES_PER_MS_MIN);
-        let tolerance_ms = TOLERANCE_MS + transfer_ms.cast_signed();
+        let tolerance_ms = TRANSIT_TOLERANCE_MS + transfer_ms.cast_signed();
 
         // The first request of a connection, a ping, sets the estimate. It falls immediately.
         let usual_ms = self.usual_ms.unwrap_or(transit_ms).min(transit_ms);
@@ -143,9 +135,10 @@ impl TransitTracker {
         // unless the previous rise had about the same transit: the link has then become slower.
         if transit_ms > usual_ms {
             let is_steady = is_late
-                && previous_rise
-                    .is_some_and(|rise| (transit_ms - rise.transit_ms).abs() <= TOLERANCE_MS);
-            let limit_ms = if is_steady { transit_ms } else { usual_ms + STEP_MS };
+                && previous_rise.is_some_and(|rise| {
+                    (transit_ms - rise.transit_ms).abs() <= TRANSIT_TOLERANCE_MS
+                });
+            let limit_ms = if is_steady { transit_ms } else { usual_ms + TRANSIT_STEP_MS };
             self.usual_ms = Some(transit_ms.min(limit_ms));
             self.last_rise = Some(Rise { at_ms: now_ms, from_ms: usual_ms, transit_ms });
         }

@@ -36,8 +36,8 @@ use crate::transport::wire::{
     self, JoinReply, KIND_REQUEST, Purpose, Request, Response, misplaced,
 };
 
-/// Idle timeout of a connection. A healthy peer pings every second.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// Idle timeout of a connection that this node has accepted.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of forwarded requests in progress per connection. Most of them wait for a lock.
 const FORWARDED_REQUESTS_MAX: usize = 65_536;

@@ -28,10 +28,6 @@ use crate::rpc::error::ServiceError;
 /// keeps no latches. Earlier releases never send it, and treat it like latches that have timed out.
 pub const NOT_PARKED: u64 = 0;
 
-/// Default time limit of a request, excluding any wait in a lock's queue. Long enough to cover a
-/// leader election.
-pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
-
 /// Time that the leader gets to write the records of one identity.
 const WRITE_TIME_PER_IDENTITY: Duration = Duration::from_millis(25);
 /// The write time of the 2,000 identities that a cluster can store.

@@ -13,6 +13,7 @@ use oarlock_core::command::{
 };
 use oarlock_core::feature_level::{LEVEL_OF_CLOSED_CONNECTIONS, LEVEL_OF_EXTENDED_JWTS};
 use oarlock_core::ids::LockName;
+use oarlock_core::timing::REQUEST_DEADLINE;
 
 use crate::identity::auth::credential::{CERTIFICATE, WORKLOAD};
 use crate::identity::auth::identity::level_of;
@@ -21,8 +22,7 @@ use crate::identity::auth::route_actions;
 use crate::rpc::command_info::{CommandInfo, RetryPolicy, checked_level};
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::messages::{
-    CredentialRequest, MembershipRequest, Query, REQUEST_DEADLINE, RpcRequest, ScheduleRequest,
-    identities_write_time,
+    CredentialRequest, MembershipRequest, Query, RpcRequest, ScheduleRequest, identities_write_time,
 };
 
 /// The feature levels from which nodes can decode a request. Peers of other releases rely on them.

@@ -1,7 +1,7 @@
 //! `GET /v1/hold/{name}` holds a lock for as long as the connection stays open.
 //!
 //! The node acquires the lock with a TTL of `grace_ms` and renews it on the client's behalf, every
-//! third of the TTL but at least every 10 s. Renewals go through the log like any others.
+//! third of the TTL but at least once per ping. Renewals go through the log like any others.
 //!
 //! ```text
 //!  acquire -> queued* -> granted -> renew periodically; `wanted` if other clients wait
@@ -31,6 +31,7 @@ use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::limits;
 use oarlock_core::outcome::{Grant, Rejection};
 use oarlock_core::time::LeaseTime;
+use oarlock_core::timing::STREAM_PING_INTERVAL;
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::rpc::typed;
@@ -150,7 +151,7 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     let permit = app.service.stream_permit(app.caller())?;
 
     // `grace_ms` is also the TTL, so the lease outlasts a failed renewal.
-    let interval = Duration::from_millis(grace_ms / 3).min(sse::PING_INTERVAL);
+    let interval = Duration::from_millis(grace_ms / 3).min(STREAM_PING_INTERVAL);
     let state = HoldState::Waiting(Wait::one(app, acquire), interval);
     let encode = if is_plain_text { HoldEvent::into_lines } else { HoldEvent::into_event };
     let mut response = sse::respond(permit, state, move |state| async move {

@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT, HeaderValue};
@@ -24,9 +23,6 @@ pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 /// The headers of an event stream, besides its type. Without the second one, nginx buffers the events.
 pub(crate) const STREAM_HEADERS: [(&str, &str); 2] =
     [("cache-control", "no-store"), ("x-accel-buffering", "no")];
-/// Interval of keep-alive comments in an idle stream. They detect dead clients and prevent proxies
-/// from closing the connection.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The event id that marks an event as final: the client must not reconnect after it. No other
 /// event of such a stream has an id. See [`is_reconnect_after_final`].

@@ -21,6 +21,7 @@ use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
+use oarlock_core::timing::STREAM_PING_INTERVAL;
 use oarlock_service::gateway::reads::duplicates::DedupKey;
 use oarlock_service::gateway::streams::StreamPermit;
 use oarlock_service::gateway::streams::queue_positions::QueueSnapshot;
@@ -290,7 +291,7 @@ impl<T: Send + 'static, B: Serialize + 'static> WaitEvents<T, B> {
         sse::respond(permit, Some(wait), move |wait| async move {
             // The state is `None` after the result has been sent, which closes the stream.
             let mut wait = wait?;
-            Some(match wait.step(sse::PING_INTERVAL).await {
+            Some(match wait.step(STREAM_PING_INTERVAL).await {
                 WaitStep::Queued(event) => (sse::event("queued", None, &event), Some(wait)),
                 WaitStep::Ping => (sse::ping(), Some(wait)),
                 WaitStep::Finished(result) => (last_event(*result, granted), None),

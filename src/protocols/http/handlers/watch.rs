@@ -21,6 +21,7 @@ use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY};
 use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 use oarlock_core::event::{Event, EventKind, Notice, NoticeKind};
 use oarlock_core::outcome::Grant;
+use oarlock_core::timing::STREAM_PING_INTERVAL;
 use oarlock_service::gateway::reads::matches_any_prefix;
 use oarlock_service::gateway::streams::recent_events::{
     Cursor, FoundEvents, Interest, InterestKind, UnreadEvents, watched_lock,
@@ -159,7 +160,7 @@ pub(crate) fn open(request: &ApiRequest) -> Result<Response, ApiError> {
         prefixes,
         cursor,
         frames,
-        ping: Box::pin(sleep(sse::PING_INTERVAL)),
+        ping: Box::pin(sleep(STREAM_PING_INTERVAL)),
         catch_up_timer: Box::pin(sleep(CATCH_UP_TIMEOUT)),
         stream_end: sse::stream_end(app),
         is_finished: false,
@@ -206,7 +207,7 @@ impl Watch {
 
             // The same applies to the keep-alive.
             if self.ping.as_mut().now_or_never().is_some() {
-                self.ping = Box::pin(sleep(sse::PING_INTERVAL));
+                self.ping = Box::pin(sleep(STREAM_PING_INTERVAL));
                 self.frames.push_back(sse::progress_comment(self.cursor.position()));
                 continue;
             }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_core::ids::LeaseId;
+use oarlock_service::REQUEST_DEADLINE;
 use oarlock_service::gateway::forwarding::batching::CommandBatch;
 use oarlock_service::replicator::Leadership;
-use oarlock_service::rpc::messages::REQUEST_DEADLINE;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::task::yield_now;

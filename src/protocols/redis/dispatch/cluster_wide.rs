@@ -8,6 +8,7 @@ use std::str::from_utf8;
 use std::time::Duration;
 
 use bytes::Bytes;
+use oarlock_core::timing::REDIS_DEADLINE;
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::identity::auth::route_actions;
 
@@ -15,7 +16,7 @@ use crate::redis::arguments::is;
 use crate::redis::clients::peer_queries::{COUNT, KILL, LIST, REACH};
 use crate::redis::clients::subscribe::{KEYS, local_pubsub};
 use crate::redis::reply::{CommandResult, Reply};
-use crate::redis::session::{DEADLINE, Session};
+use crate::redis::session::Session;
 
 /// Time for which PUBLISH waits for the other nodes' subscriber counts after sending the message.
 const COUNT_DEADLINE: Duration = Duration::from_millis(250);
@@ -134,5 +135,5 @@ async fn query_all_nodes(
 ) -> Result<Vec<Vec<u8>>, Reply> {
     let mut query = vec![query_name.to_vec()];
     query.extend(arguments.iter().map(|argument| argument.to_vec()));
-    Ok(session.shared.service.query_all_nodes(&query, DEADLINE).await?)
+    Ok(session.shared.service.query_all_nodes(&query, REDIS_DEADLINE).await?)
 }

@@ -4,19 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use oarlock_core::timing::is_shorter;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
 use tokio::time::Instant;
 
 use crate::clock;
+use crate::transport::session::SILENCE_MAX;
 
 /// A conflict ends when its process is accepted, or has not been seen for this long.
 const RETENTION: Duration = Duration::from_mins(1);
 
 /// A duplicate is reported only after it has been rejected for this long. A node that restarts
-/// after a power loss looks like a duplicate until its old connections time out, which takes up to
-/// 10 s.
+/// after a power loss looks like a duplicate until its old connections time out.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(15);
+const _: () = assert!(is_shorter(SILENCE_MAX, DUPLICATE_GRACE));
 
 /// Maximum number of tracked processes. One is enough to raise the alert.
 const PROCESSES_MAX: usize = 256;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use oarlock_core::timing::BACKUP_STALL_MAX;
 use tokio::time::sleep;
 
 use crate::Service;
@@ -12,8 +13,8 @@ use crate::rpc::typed;
 
 /// Interval at which the progress of a backup is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive polls without progress (two minutes) after which a backup fails.
-const IDLE_POLLS_MAX: u32 = 120;
+/// Number of consecutive polls without progress after which a backup fails.
+const IDLE_POLLS_MAX: u128 = BACKUP_STALL_MAX.as_millis() / POLL_INTERVAL.as_millis();
 
 /// The work that remains before a node has flushed its current state.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +53,7 @@ impl Service {
     }
 }
 
-/// Returns when the backlog has not shrunk for two minutes.
+/// Returns when the backlog has not shrunk for [`BACKUP_STALL_MAX`].
 async fn stalled(read_backlog: impl Fn() -> BackupBacklog) {
     let mut smallest = BackupBacklog { entries: u64::MAX, rows: u64::MAX };
     let mut idle_polls = 0;

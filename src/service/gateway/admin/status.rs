@@ -23,7 +23,7 @@ use crate::schedule::key_of;
 
 /// A node whose state may be older than this is not ready. It spans multiple heartbeats, so that
 /// one lost heartbeat has no effect.
-const READY_STALENESS_MAX: Duration = Duration::from_secs(3);
+pub const READY_STALENESS_MAX: Duration = Duration::from_secs(3);
 
 /// Interval of the background scan for long-lived credentials.
 const EXPIRY_SCAN_INTERVAL: Duration = Duration::from_mins(10);

@@ -18,6 +18,7 @@
 use std::sync::{Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use oarlock_core::timing::CATCH_UP_TIMEOUT;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -27,9 +28,6 @@ use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest};
 
-/// Time limit of a catch-up. It covers a typical failover, and is shorter than the 2 s timeout of
-/// common Redis clients.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Pause after each round, which limits a node to 100 requests per second at the leader.
 const ROUND_PAUSE: Duration = Duration::from_millis(10);
 /// Backoff after the leader could not be reached.

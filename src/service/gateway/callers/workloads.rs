@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::machine::Machine;
+use oarlock_core::timing::is_shorter;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Service;
@@ -24,9 +25,9 @@ use crate::rpc::request_info::LEVEL_OF_WORKLOADS;
 /// hangs, a renewal needs the response in time to fall back to the previous JWT. A failover must
 /// not extend the wait, although the new leader starts a fetch of its own.
 const KEY_WAIT: Duration = Duration::from_millis(1_500);
-/// Deadline of the request for a key fetch. It is longer than [`KEY_WAIT`], which therefore
-/// decides.
+/// Deadline of the request for a key fetch.
 const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
+const _: () = assert!(is_shorter(KEY_WAIT, KEY_REQUEST_DEADLINE));
 /// Interval at which a node checks whether the voters' clocks must be polled.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -30,6 +30,7 @@ use futures_util::future::BoxFuture;
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::timing::REQUEST_DEADLINE;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -43,8 +44,7 @@ use crate::rpc::command_info::{RetryPolicy, acquires_lock};
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
-    MembershipResponse, NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest, RpcResponse,
-    TransferResult,
+    MembershipResponse, NodeId, ResponseBody, RpcRequest, RpcResponse, TransferResult,
 };
 use crate::rpc::request_info::RequestInfo;
 use crate::rpc::typed::TypedRequest;

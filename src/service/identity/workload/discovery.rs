@@ -2,17 +2,15 @@
 //! client.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use oarlock_core::timing::KEY_FETCH_TIMEOUT;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::identity::workload::issuer::{Issuer, URL_BYTES_MAX, is_https};
 use crate::identity::workload::keys::{PublicKey, parse_key_set};
 
-/// Time limit for both documents together.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of each document.
 const DOCUMENT_BYTES_MAX: usize = 256 * 1024;
 
@@ -46,8 +44,12 @@ pub(crate) async fn fetch_keys(
         parse_key_set(&key_set)
     };
 
-    let Ok(keys) = timeout(FETCH_TIMEOUT, fetch).await else {
-        return Err(format!("{} did not respond within {} s", issuer.url, FETCH_TIMEOUT.as_secs()));
+    let Ok(keys) = timeout(KEY_FETCH_TIMEOUT, fetch).await else {
+        return Err(format!(
+            "{} did not respond within {} s",
+            issuer.url,
+            KEY_FETCH_TIMEOUT.as_secs()
+        ));
     };
     keys
 }

@@ -3,8 +3,8 @@
 //! The leader fetches the keys of an issuer every hour. It fetches them every minute after a
 //! failure, and for an hour after a key has disappeared, because a rotation may be rolled back. It
 //! also fetches them on demand when no stored key verifies a JWT. Anyone can send such a JWT, so
-//! that happens at most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored
-//! keys, and the next demand is allowed after [`DEMAND_RETRY_MS`].
+//! that happens at most once in [`KEY_FETCH_INTERVAL_MS`] per issuer. A failed fetch keeps the
+//! stored keys, and the next demand is allowed after [`KEY_FETCH_RETRY_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use oarlock_core::time::LeaseTime;
+use oarlock_core::timing::{KEY_FETCH_INTERVAL_MS, KEY_FETCH_RETRY_MS, KEY_FETCH_WAIT_MS};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -26,17 +27,6 @@ use crate::rpc::messages::KeyFetch;
 const REFRESH_INTERVAL_MS: u64 = 60 * 60 * 1_000;
 /// Interval of the scan for issuers that are due, and thus of retries.
 const SCAN_INTERVAL: Duration = Duration::from_mins(1);
-/// Minimum time between two fetches for unknown key ids of one issuer.
-const DEMAND_INTERVAL_MS: u64 = 30_000;
-/// Minimum time between a failed fetch and the next one for an unknown key id. A fetch that hangs
-/// for 5 s and this time together take less than 10 s, which bounds the recovery from an outage.
-const DEMAND_RETRY_MS: u64 = 4_000;
-/// Time for which requests wait for a key fetch. Common Redis clients time out after 2 s.
-///
-/// If the issuer hangs, a client needs the 503 response to fall back to its previous JWT. With a
-/// short TTL, its attempts time out in less than 1.5 s. The time therefore counts from the start of
-/// the fetch and not from each request, so that a retry gets the 503.
-const DEMAND_WAIT_MS: u64 = 1_500;
 
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.
 #[derive(Default)]
@@ -70,8 +60,8 @@ impl LeaderService {
         // background task. A finished demand stays until the next fetch is allowed, so that JWTs
         // with unknown key ids cannot flood the issuer.
         let mut demand = FetchDemand {
-            next_allowed_at: now.plus_ms(DEMAND_INTERVAL_MS),
-            awaited_until: now.plus_ms(DEMAND_WAIT_MS),
+            next_allowed_at: now.plus_ms(KEY_FETCH_INTERVAL_MS),
+            awaited_until: now.plus_ms(KEY_FETCH_WAIT_MS),
             is_finished: false,
         };
         demands_tx.send_if_modified(|demands| {
@@ -162,7 +152,7 @@ impl LeaderService {
         }
 
         // Fetches on demand are rate-limited, but a failed one may be repeated sooner.
-        let retry_at = self.replicator.lease_now().plus_ms(DEMAND_RETRY_MS);
+        let retry_at = self.replicator.lease_now().plus_ms(KEY_FETCH_RETRY_MS);
         self.key_refresh.demands.send_modify(|demands| {
             // A periodic fetch has no demand.
             let Some(demand) = demands.get_mut(&name) else { return };
