@@ -637,6 +637,14 @@ impl Replicator for RaftReplicator {
         self.leadership.subscribe()
     }
 
+    fn next_apply(&self) -> BoxFuture<'_, ()> {
+        let mut applied = self.machine.applied();
+        Box::pin(async move {
+            // Never fails: `self` owns the sender.
+            let _ = applied.changed().await;
+        })
+    }
+
     fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
         self.machine.with(visit);
     }

@@ -261,6 +261,10 @@ pub trait Replicator: Send + Sync + 'static {
     /// leader has regained its quorum and detached all waiters. Connected ones must attach again.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
+    /// Returns a future that completes once this node has applied an entry or installed a snapshot.
+    /// It observes every change after this call, even one before its first poll.
+    fn next_apply(&self) -> BoxFuture<'_, ()>;
+
     /// Calls `visit` exactly once with the local state machine. A method of a trait object cannot
     /// be generic, so callers that need a result use `with_machine`.
     fn visit_machine(&self, visit: &mut dyn FnMut(&Machine));

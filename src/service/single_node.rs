@@ -37,7 +37,7 @@ pub struct SingleNode {
     /// The feature level at which entries are written.
     level: AtomicU16,
     machine: Mutex<Machine>,
-    applied_index: AtomicU64,
+    applied_index: watch::Sender<u64>,
     visit_count: AtomicU64,
     commit_delay: Mutex<Duration>,
     member_ids: Mutex<Vec<NodeId>>,
@@ -78,7 +78,7 @@ impl SingleNode {
             started_wall_ms: AtomicU64::new(START_WALL_MS),
             level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
-            applied_index: AtomicU64::new(0),
+            applied_index: watch::Sender::new(0),
             visit_count: AtomicU64::new(0),
             commit_delay: Mutex::default(),
             member_ids: Mutex::new(vec![NODE_ID]),
@@ -135,10 +135,10 @@ impl SingleNode {
             ProposeError::NotApplied("the state machine does not support its own feature level")
         })?;
 
-        self.applied_index.fetch_add(1, Ordering::Relaxed);
         if let Some(callbacks) = self.callbacks.get().and_then(Weak::upgrade) {
             callbacks.applied(applied.events, &applied.outcomes);
         }
+        self.applied_index.send_modify(|index| *index += 1);
 
         let outcome = applied.outcomes.into_iter().next();
         outcome.ok_or(ProposeError::Unknown("the command produced no outcome"))
@@ -147,7 +147,7 @@ impl SingleNode {
     /// Changes the state outside the log, as a restore does.
     pub fn restore_with(&self, amend: impl FnOnce(&mut Machine)) {
         amend(&mut self.machine());
-        self.applied_index.fetch_add(1, Ordering::Relaxed);
+        self.applied_index.send_modify(|index| *index += 1);
     }
 
     /// Reads the state machine.
@@ -271,6 +271,14 @@ impl Replicator for SingleNode {
         self.leadership.subscribe()
     }
 
+    fn next_apply(&self) -> BoxFuture<'_, ()> {
+        let mut applied = self.applied_index.subscribe();
+        Box::pin(async move {
+            // Never fails: `self` owns the sender.
+            let _ = applied.changed().await;
+        })
+    }
+
     fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
         self.visit_count.fetch_add(1, Ordering::Relaxed);
         visit(&self.machine());
@@ -315,7 +323,7 @@ impl Replicator for SingleNode {
             node_id: NODE_ID,
             leader_id: leadership.leader_id,
             term: leadership.term,
-            applied_index: self.applied_index.load(Ordering::Relaxed),
+            applied_index: *self.applied_index.borrow(),
             members: members.collect(),
             quorum_age: Some(Duration::ZERO),
             ..ClusterStatus::default()

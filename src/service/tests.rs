@@ -122,6 +122,10 @@ impl Replicator for Follower {
         self.local.leadership()
     }
 
+    fn next_apply(&self) -> BoxFuture<'_, ()> {
+        self.local.next_apply()
+    }
+
     fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
         self.local.visit_machine(visit);
     }

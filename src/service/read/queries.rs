@@ -1,14 +1,11 @@
 //! Runs queries on the local state machine. A stale read does this directly; a linearizable read
 //! does it on the leader after a quorum has confirmed its leadership.
 
-use std::time::Duration;
-
 use oarlock_core::ids::RecordKey;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
 use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::system_records::Record;
-use tokio::time::{sleep, timeout};
 
 use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, read_in_chunks};
 use crate::replicator::Replicator;
@@ -16,10 +13,6 @@ use crate::rpc::messages::{Query, ResponseBody, RpcResponse};
 
 /// Maximum number of holders listed in a lock's view. Further holders are only counted.
 const HOLDERS_MAX: usize = 1_000;
-
-/// Maximum time that a node waits to apply a committed change locally.
-const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
-const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs a query on the local state.
 pub(crate) async fn query_local(replicator: &dyn Replicator, query: &Query) -> RpcResponse {
@@ -94,19 +87,6 @@ pub(crate) async fn query_local(replicator: &dyn Replicator, query: &Query) -> R
         }
     };
     RpcResponse { now, body }
-}
-
-/// Waits, for at most `APPLY_WAIT_MAX`, until this node has applied a committed change. The client
-/// is likely to send its next request to the same node and expects to see its own write.
-pub(crate) async fn wait_until_applied(is_applied: impl Fn() -> bool) {
-    let applied = async {
-        while !is_applied() {
-            sleep(APPLY_POLL_INTERVAL).await;
-        }
-    };
-
-    // A timeout is not an error: the change is committed either way.
-    let _ = timeout(APPLY_WAIT_MAX, applied).await;
 }
 
 /// Reads a system record from the local state.

@@ -159,3 +159,20 @@ async fn follower_that_is_cut_off_lists_credentials_immediately() {
     pair.local.catch_up_if_possible().await;
     assert_eq!(started.elapsed(), Duration::ZERO);
 }
+
+#[tokio::test(start_paused = true)]
+async fn follower_returns_new_token_as_soon_as_it_has_applied_it() {
+    let (pair, admin, _) = follower_with_auth().await;
+    let lag = Duration::from_millis(103);
+    let replicating = async {
+        sleep(lag).await;
+        pair.replicate();
+    };
+
+    let started = Instant::now();
+    let wanted = NewCredential { name: "job".to_owned(), ..new_credential(&["inspect"], None) };
+    let (created, ()) =
+        tokio::join!(pair.local.create_credential(&admin, wanted, false), replicating);
+    created.expect("a response").expect("a new token");
+    assert_eq!(started.elapsed(), lag);
+}

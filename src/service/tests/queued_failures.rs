@@ -168,6 +168,10 @@ impl Replicator for ScriptedLeader {
         self.node.leadership()
     }
 
+    fn next_apply(&self) -> BoxFuture<'_, ()> {
+        self.node.next_apply()
+    }
+
     fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
         self.node.visit_machine(visit);
     }

@@ -6,7 +6,7 @@ use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 
 use crate::Service;
 use crate::access::caller::Caller;
-use crate::read::queries::{record, wait_until_applied};
+use crate::read::queries::record;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ScheduleError, ScheduleRequest, ScheduleResponse, Secret};
@@ -40,7 +40,7 @@ impl Service {
         // The response does not contain the stored schedule, so read it from the local state. The
         // lookup needs the creator, which the leader has set in the same way.
         schedule.maker = self.access.name_of(context.caller.id().as_deref());
-        wait_until_applied(|| self.find_stored_schedule(&schedule).is_some()).await;
+        self.wait_until_applied(|| self.find_stored_schedule(&schedule).is_some()).await;
         if let Some(stored) = self.find_stored_schedule(&schedule) {
             let status = stored.status(self.replicator.as_ref(), self.wall_ms());
             return Ok(Ok((stored.plan.clone(), status)));
@@ -83,7 +83,7 @@ impl Service {
         // The client expects its next request to this node to see the change.
         if existed {
             let key = key_of(id);
-            wait_until_applied(|| record(self.replicator.as_ref(), &key).is_none()).await;
+            self.wait_until_applied(|| record(self.replicator.as_ref(), &key).is_none()).await;
         }
         Ok(existed)
     }

@@ -15,7 +15,7 @@ use crate::identity::auth::credential::{CERTIFICATE, Credential, Quotas, WORKLOA
 use crate::identity::auth::identity::{IdentityEdit, IdentitySettings, key_of};
 use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::identity::auth::permission::Permission;
-use crate::read::queries::{record, wait_until_applied};
+use crate::read::queries::record;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -75,8 +75,10 @@ impl Service {
         // time for it. Only the response lists the identities that `prune` has removed.
         let removals = changes.iter().filter(|change| change.kind == ChangeKind::Remove);
         let removed_names: BTreeSet<&String> = removals.map(|change| &change.name).collect();
-        wait_until_applied(|| self.has_applied_edits(&edits) && self.has_removed(&removed_names))
-            .await;
+        self.wait_until_applied(|| {
+            self.has_applied_edits(&edits) && self.has_removed(&removed_names)
+        })
+        .await;
 
         Ok(Ok(changes))
     }
@@ -84,7 +86,7 @@ impl Service {
     /// Whether the local state contains these edits. The leader writes the identity records last,
     /// so the credentials need no check, apart from the extension that only they store.
     fn has_applied_edits(&self, edits: &[IdentityEdit]) -> bool {
-        // From the back, so that a poll ends early while this node is behind.
+        // From the back, so that a check ends early while this node is behind.
         edits.iter().rev().all(|edit| {
             let settings = self.identity_settings(&edit.name).unwrap_or_default();
             edit.apply_to_settings(&settings) == settings && self.has_applied_extension(edit)
@@ -181,7 +183,7 @@ impl Service {
 
         // The client expects its next request to this node to see the change. The wait is bounded,
         // and its timeout is no error, because the change is committed.
-        wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
+        self.wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
         Ok(Ok((id, token)))
     }
 
@@ -196,7 +198,7 @@ impl Service {
 
         // The client expects its next request to this node to see the change.
         if decision.is_ok() {
-            wait_until_applied(|| self.access.credentials.credential(id).is_none()).await;
+            self.wait_until_applied(|| self.access.credentials.credential(id).is_none()).await;
         }
         Ok(decision)
     }

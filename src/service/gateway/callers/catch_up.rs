@@ -32,7 +32,8 @@ use crate::rpc::messages::{ResponseBody, RpcRequest};
 const ROUND_PAUSE: Duration = Duration::from_millis(10);
 /// Backoff after the leader could not be reached.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Maximum time that a node waits to apply a committed change of its own client.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The catch-up rounds of a node. At most one runs, and one more waits for its turn.
 #[derive(Debug, Default)]
@@ -95,12 +96,31 @@ impl Service {
             }
         };
 
-        while self.replicator.status().applied_index < position {
-            sleep(APPLY_POLL_INTERVAL).await;
-        }
+        self.wait_for_state(|| self.replicator.status().applied_index >= position).await;
 
-        // The node may have caught up through a snapshot, which does not invalidate the cache.
+        // The last check may have seen a snapshot that was installed after its refresh.
         self.access.credentials.detect_snapshot();
+    }
+
+    /// Waits, for at most [`APPLY_WAIT_MAX`], until this node has applied a committed change. The
+    /// client is likely to send its next request to the same node and expects to see its own write.
+    pub(crate) async fn wait_until_applied(&self, is_applied: impl Fn() -> bool) {
+        // A timeout is not an error: the change is committed either way.
+        let _ = timeout(APPLY_WAIT_MAX, self.wait_for_state(is_applied)).await;
+    }
+
+    /// Checks a condition on the local state after each change, until it holds.
+    async fn wait_for_state(&self, is_reached: impl Fn() -> bool) {
+        loop {
+            // Subscribe before the check, so that no change is lost between the two.
+            let next_apply = self.replicator.next_apply();
+            // A snapshot does not invalidate the cached credentials, which the condition may read.
+            self.access.credentials.detect_snapshot();
+            if is_reached() {
+                return;
+            }
+            next_apply.await;
+        }
     }
 
     /// Requests the leader's log position. Returns `None` if the attempt failed, and can be

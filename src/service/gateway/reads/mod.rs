@@ -29,7 +29,7 @@ use crate::gateway::work_pool::Work;
 use crate::identity::auth::permission::{Action, Scope};
 use crate::identity::auth::route_actions;
 use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
-use crate::read::queries::{query_local, wait_until_applied};
+use crate::read::queries::query_local;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
@@ -139,7 +139,7 @@ impl Service {
         freeze: LeaseId,
         read: TypedQuery<T>,
     ) -> Result<RpcResponse<T>, ServiceError> {
-        wait_until_applied(|| {
+        self.wait_until_applied(|| {
             let lease = self.replicator.with_machine(|machine| machine.lease(freeze));
             !matches!(lease, LeaseView::Unknown)
         })
