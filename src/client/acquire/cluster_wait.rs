@@ -123,7 +123,7 @@ impl Client {
         let mut first_rejected_at = None;
         loop {
             // The generation numbers the identities. Another task may replace this one meanwhile.
-            let generation = credentials.generation();
+            let mut generation = credentials.generation();
             let mut has_queued_event = false;
             // `record_unresolved` makes a cancelled acquire clean up its place in the queue.
             let mut on_queued = |queued| {
@@ -132,7 +132,14 @@ impl Client {
                 on_queued(queued);
             };
             let mut result = self
-                .acquire_with_current_identity(path, body.clone(), wait, &mut on_queued, id_source)
+                .acquire_with_current_identity(
+                    path,
+                    body.clone(),
+                    wait,
+                    &mut on_queued,
+                    id_source,
+                    &mut generation,
+                )
                 .await;
             if may_be_queued {
                 result = result.map_err(ClientError::after_ambiguous_attempt);
@@ -195,6 +202,7 @@ impl Client {
         wait: Duration,
         on_queued: OnQueued<'_>,
         id_source: IdSource,
+        generation: &mut u64,
     ) -> Result<RawResponse, ClientError> {
         let mut request = ApiRequest::new(Method::POST, path, body, RetryPolicy::Hedged);
         let has_new_id = id_source == IdSource::Generated;
@@ -238,7 +246,8 @@ impl Client {
         // renewals.
         request.may_multiplex = false.into();
         request.lane = Lane::Waiting;
-        Box::pin(self.wait_on_stream(&request, hedge_config, attempt_log, on_queued)).await
+        Box::pin(self.wait_on_stream(&request, hedge_config, attempt_log, on_queued, generation))
+            .await
     }
 
     /// Makes a rejection final while hedged copies of the request may still be in flight.
@@ -324,18 +333,24 @@ impl Client {
 
     /// Waits in the cluster's queue, and continues at another node whenever the stream fails.
     /// `attempt_log` has the result of an earlier attempt on the multiplexed connection.
+    ///
+    /// The identity can change during a wait, so `generation` is set to the one that was presented
+    /// last. A rejection would otherwise be attributed to the first, and the rejected one retried.
     async fn wait_on_stream(
         &self,
         request: &ApiRequest<'_>,
         hedge_config: HedgeConfig,
         mut attempt_log: AttemptLog,
         on_queued: OnQueued<'_>,
+        generation: &mut u64,
     ) -> Result<RawResponse, ClientError> {
         let deadline = hedge_config.deadline;
         let mut backoff = Backoff::new();
 
         // The loop is bounded, because `hedge` fails once the deadline has passed.
         loop {
+            *generation = self.nodes.credentials.generation();
+
             // Hedging tries further nodes while the first is slow, until one accepts the request.
             let (node, start) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
                 self.enqueue(request, context)

@@ -128,8 +128,7 @@ async def watch(context: Context) -> None:
     await rotation.expect_tokens(THIRD, NEWER)
 
 
-# The Rust client presents the new JWT twice before it falls back.
-@scenario("JWT fallback: a wait reconnects with the accepted JWT", MOCK, languages=["python", "go", "typescript"])
+@scenario("JWT fallback: a wait reconnects with the accepted JWT", MOCK)
 async def wait_reconnects(context: Context) -> None:
     rotation = await KeyRotation().start(context)
     client, node = rotation.client, rotation.node
