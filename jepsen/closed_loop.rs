@@ -1,22 +1,27 @@
 //! Closed-loop background clients, for measuring gaps in availability.
 //!
 //! The clients also check safety as they go. They fail if a request fails despite retries, if a
-//! token is not higher than all tokens received before its request, or if two of them hold the same
-//! lock.
+//! token is granted twice or is not higher than all tokens received before its request, or if two of
+//! them hold the same lock.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use oarlock_client::Client;
 use oarlock_client::wire::{AcquireRequest, TtlMs};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::open_loop::client;
 
-/// How long a client waits for the shared lock.
+/// How many of the clients compete for one lock, so that some always wait in its queue.
+const CONTENDING_CLIENTS: u64 = 4;
+/// How long a client waits for the contended lock.
 const WAIT_MS: u64 = 30_000;
+/// How long a client holds the contended lock, so that a second holder would overlap with it.
+const HOLD_TIME: Duration = Duration::from_millis(1);
 
 /// Clients that each acquire and release a lock as fast as possible, and record the time of each
 /// grant.
@@ -29,20 +34,19 @@ pub(crate) struct ClosedLoopClients {
 #[derive(Default)]
 struct SharedState {
     stop: AtomicBool,
-    /// The highest token that any client has received.
-    highest: AtomicU64,
+    /// The tokens that the clients have received.
+    tokens: Mutex<BTreeSet<u64>>,
     /// Whether a client currently holds the contended lock.
     inside: AtomicBool,
 }
 
 impl ClosedLoopClients {
-    /// Starts the clients. The first `contending` of them compete for one lock, and each of the
-    /// others has a dedicated lock.
-    pub(crate) fn start(endpoints: &[String], clients: u64, contending: u64) -> Self {
+    /// Starts the clients. Apart from the contending ones, each has a dedicated lock.
+    pub(crate) fn start(endpoints: &[String], clients: u64) -> Self {
         let common = Arc::new(SharedState::default());
         let mut set = JoinSet::new();
         for number in 0..clients {
-            let (shares, common) = (number < contending, Arc::clone(&common));
+            let (shares, common) = (number < CONTENDING_CLIENTS, Arc::clone(&common));
             set.spawn(work(client(endpoints, number), number, shares, common));
         }
         Self { common, clients: set }
@@ -77,12 +81,13 @@ async fn work(
             wait_ms: shares.then_some(WAIT_MS),
             ..AcquireRequest::default()
         };
-        let before = common.highest.load(Ordering::SeqCst);
+        let before = common.tokens().last().copied().unwrap_or(0);
         let taken = client.acquire(&name, request).await;
         let (lease, _) = taken.map_err(|error| format!("an acquire failed: {error}"))?;
         grants.push(Instant::now());
         common.granted(before, lease.token, shares)?;
         if shares {
+            sleep(HOLD_TIME).await;
             common.inside.store(false, Ordering::SeqCst);
         }
         let released = client.release(&lease.lease_id).await;
@@ -92,12 +97,18 @@ async fn work(
 }
 
 impl SharedState {
+    fn tokens(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Checks a new grant. `before` is the highest token that had been received before its request.
     fn granted(&self, before: u64, token: u64, shares: bool) -> Result<(), String> {
         if token <= before {
             return Err(format!("token {token} was granted after {before}"));
         }
-        self.highest.fetch_max(token, Ordering::SeqCst);
+        if !self.tokens().insert(token) {
+            return Err(format!("token {token} was granted twice"));
+        }
         if shares && self.inside.swap(true, Ordering::SeqCst) {
             return Err(format!("token {token} was granted while another held the lock"));
         }
@@ -134,11 +145,12 @@ mod tests {
     }
 
     #[test]
-    fn stale_token_and_second_holder_are_detected() {
+    fn stale_token_repeated_token_and_second_holder_are_detected() {
         let common = SharedState::default();
         assert_eq!(common.granted(0, 7, false), Ok(()));
         assert_eq!(common.granted(3, 5, false), Ok(()), "5 was not told of when it was asked for");
-        assert!(common.granted(7, 7, false).is_err());
+        assert!(common.granted(7, 6, false).is_err(), "a stale token");
+        assert!(common.granted(3, 5, false).is_err(), "the same token for concurrent requests");
         assert_eq!(common.granted(7, 8, true), Ok(()));
         assert!(common.granted(8, 9, true).is_err(), "two in one lock");
     }

@@ -37,6 +37,7 @@ mod drain;
 mod failpoints;
 mod growth;
 mod hold;
+mod lease_holders;
 mod links;
 mod measure;
 mod membership;

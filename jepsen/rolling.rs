@@ -1,5 +1,10 @@
-//! `oarlock-jepsen rolling`: restarts the leader many times under load, and measures the longest
-//! time without a grant around each restart. With `--from`, it tests a rolling upgrade instead.
+//! `oarlock-jepsen rolling`: restarts the leader many times under load, and then a follower. It
+//! measures the longest time without a grant around each restart. With `--from`, it tests a rolling
+//! upgrade instead.
+//!
+//! Every node must exit with code 0, every request must succeed when the client retries it at
+//! another node, and no client may lose its lock. `tests/clients/restarts` covers the clients that
+//! have only one address and do not retry.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::closed_loop::{ClosedLoopClients, longest_gap};
 use crate::cluster::{Cluster, ClusterConfig};
+use crate::lease_holders::LeaseHolders;
 use crate::measure::MeasureArgs;
 use crate::print_progress;
 
@@ -25,7 +31,7 @@ pub(crate) struct RollingArgs {
     /// Restarts, one after the other; of a leader wherever one is due
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1000))]
     restarts: u64,
-    /// Clients that take and release locks of their own
+    /// Clients that take and release locks; four of them take turns at one
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=1000))]
     clients: u64,
     /// Begin with this earlier release of the node's program. Upgrade one node and take it back, then upgrade each node
@@ -42,7 +48,8 @@ impl RollingArgs {
         let first = ClusterConfig::of(self.from.as_ref().unwrap_or(&binary).clone());
         let mut cluster =
             Cluster::start(ClusterConfig { is_old: self.from.is_some(), ..first }).await?;
-        let load = ClosedLoopClients::start(&cluster.endpoints(), self.clients, 0);
+        let holders = LeaseHolders::start(&cluster.endpoints()).await?;
+        let load = ClosedLoopClients::start(&cluster.endpoints(), self.clients);
         let mut windows = Vec::new();
         if let Some(old) = &self.from {
             // Upgrade one node and downgrade it again, which is possible while the others are still
@@ -70,10 +77,18 @@ impl RollingArgs {
             windows.push(restart(&mut cluster, node).await?);
             print_progress(&format!("restart {number} of {}: node {}", self.restarts, node + 1));
         }
+
+        // A follower's clients have to resume their waits at another node too.
+        let follower = (leader(&cluster).await? + 1) % cluster.machines();
+        windows.push(restart(&mut cluster, follower).await?);
+        print_progress(&format!("restart of a follower: node {}", follower + 1));
+
         let level = wait_for_highest_level(&cluster).await?;
         print_progress(&format!("all nodes are at feature level {level}"));
         tokio::time::sleep(QUIET_PERIOD).await;
-        self.check(&windows, &load.stop().await?)
+        let grants = load.stop().await?;
+        holders.stop().await?;
+        self.check(&windows, &grants)
     }
 
     fn check(&self, windows: &[(Instant, Instant)], grants: &[Instant]) -> Result<String, String> {
@@ -82,8 +97,8 @@ impl RollingArgs {
         let shown: Vec<String> = gaps.iter().map(|gap| format!("{gap:.0?}")).collect();
         let over = gaps.iter().filter(|gap| **gap > GAP_MAX).count();
         let summary = format!(
-            "{} restarts under {} clients, {} grants, no call failed: longest time without a grant \
-             around each {}; {over} above {GAP_MAX:?}",
+            "{} restarts under {} clients, {} grants, no call failed, no lock lost: longest time \
+             without a grant around each {}; {over} above {GAP_MAX:?}",
             windows.len(),
             self.clients,
             grants.len(),
