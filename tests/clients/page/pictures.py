@@ -59,6 +59,7 @@ STRETCH = """((marks) => {
       if (key === 'grants') return it.filter((grant) => !grant.until || Date.parse(grant.until) > marks[0][1]);
       if (key === 'complete_from' || key === 'estimate_ms') return null;
       if (it?.waiting_ms >= 0) it.waiting_ms = now - at(now - it.waiting_ms);
+      if (key === 'last_run') it.time = it.grant.until ?? it.grant.since;
       if (!it?.since) return it;
       const [since, until] = [Date.parse(it.since), it.until ? Date.parse(it.until) : now];
       it.waited_ms = it.waited_ms > 0 ? at(since) - at(since - it.waited_ms) : 0;
