@@ -125,7 +125,7 @@ fn node_file(dir: &Path, id: u64, extension: &str) -> PathBuf {
 }
 
 fn is_loopback(host: &str) -> bool {
-    LOOPBACK_HOSTS.contains(&host)
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 /// Returns the names and key usages of a node's certificate, which serves both clients and peers.
@@ -282,11 +282,8 @@ impl ConfigurationUpdate {
         let mut members = nodes.to_vec();
 
         // A cluster on one machine uses 127.0.0.1, 127.0.0.2 and so on. Any other cluster leaves out
-        // members on `localhost`, 127.0.0.1 or ::1, which other machines could not reach.
-        // `is_loopback` matches only these three hosts, so a member on 127.0.0.2 stays listed
-        // although it is unreachable too.
-        let is_single_machine =
-            nodes.iter().all(|node| is_loopback(&node.host) || node.host.starts_with("127."));
+        // members on loopback, which other machines could not reach.
+        let is_single_machine = nodes.iter().all(|node| is_loopback(&node.host));
         let loopback_nodes =
             members.extract_if(.., |member| !is_single_machine && is_loopback(&member.host));
         let loopback_ids = loopback_nodes.map(|node| node.id).collect();
@@ -407,8 +404,9 @@ fn listed_host(hosts: &[String]) -> Option<String> {
     let hosts = hosts
         .iter()
         .map(|host| host.parse::<IpAddr>().map_or_else(|_| host.clone(), |ip| ip.to_string()));
-    // Other machines cannot reach a loopback address, so prefer any other.
-    hosts.min_by_key(|host| is_loopback(host))
+    // Other machines cannot reach a loopback address, so prefer any other. On one machine, the
+    // nodes differ only in the addresses that not every certificate has.
+    hosts.min_by_key(|host| (is_loopback(host), LOOPBACK_HOSTS.contains(&host.as_str())))
 }
 
 /// Returns the nodes that have a key and a host, except for node `own_id`. `pki forget` and
@@ -642,6 +640,17 @@ mod tests {
             assert!(text.contains(&format!("redis_address = \"10.0.0.{host}:7402\"")), "{text}");
         }
         assert!(!read(dir, 5).contains("redis_address"), "node 5 is on another host");
+    }
+
+    #[test]
+    fn any_loopback_member_is_left_out_of_cluster_of_several_machines() {
+        let dir = three_nodes();
+        let dir = dir.path();
+        node(dir, 4, &["127.0.0.2".to_owned()], 9).expect("the certificate is issued");
+        assert_eq!(member_ids(dir, 1), [1, 2, 3]);
+
+        node(dir, 4, &["127.0.0.2".to_owned(), "10.0.0.4".to_owned()], 9).expect("a host is added");
+        assert_eq!(config(dir, 4).api_address, "10.0.0.4:7400");
     }
 
     #[test]
