@@ -188,6 +188,35 @@ async fn start_website() -> String {
     address
 }
 
+/// Serves a former leader that cannot confirm a transfer, and reports this leader afterwards.
+async fn start_former_leader(leader_id: u64, ready: bool) -> String {
+    let problem = json!({
+        "type": "not-transferred", "title": "t", "status": 409, "detail": "d", "outcome": "unknown",
+    });
+    let status = json!({
+        "node_id": 1, "leader_id": leader_id, "term": 2, "members": [], "last_log_index": 1,
+        "applied_index": 1, "snapshot_index": 0, "ready": ready,
+    });
+    let router = Router::new().fallback(async move |uri: Uri| match uri.path() {
+        "/v1/cluster/leader" => (StatusCode::CONFLICT, problem.to_string()),
+        _ => (StatusCode::OK, status.to_string()),
+    });
+    let (listener, address) = listen().await;
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    address
+}
+
+#[tokio::test]
+async fn unconfirmed_transfer_succeeds_only_if_target_leads() {
+    for (leader_id, ready, code) in [(2, true, 0), (2, false, 4), (3, true, 4)] {
+        let endpoint = start_former_leader(leader_id, ready).await;
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.env_clear().args(["transfer", "2", "--endpoint", &endpoint]);
+        let output = command.output().await.expect("the command starts");
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
+}
+
 #[tokio::test]
 async fn other_service_at_one_endpoint_does_not_hide_outage() {
     let website = start_website().await;
