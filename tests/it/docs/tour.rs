@@ -51,6 +51,10 @@ fn examples_match_real_output_in_reading_order() {
         type_pages(&cluster, &pages_in_section(section), commands_min);
     }
     type_pages(&cluster, &["docs/reference/ways-to-hold.md".to_owned()], 3);
-    let locks = cluster.retry_request("GET", "/v1/overview", "");
-    assert_eq!(locks.body["held"], 0, "the examples leave a lock held: {}", locks.body);
+
+    // The overview could be stale, and polling it would let a forgotten lock expire.
+    let listing = cluster.retry_request("GET", "/v1/locks?limit=1000", "").body;
+    let locks = listing["locks"].as_array().expect("the listing has locks");
+    let held: Vec<_> = locks.iter().filter(|lock| lock["held"] != false).collect();
+    assert!(held.is_empty(), "the examples leave a lock held: {held:?}");
 }
