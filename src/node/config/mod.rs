@@ -353,7 +353,16 @@ impl Config {
         warnings.extend(invisible::warnings(text));
 
         match Self::parse(text, variables) {
-            Ok(config) => Ok(Self { source: path.map(Path::to_owned), doubts: warnings, ..config }),
+            Ok(config) => {
+                if config.data_dir.starts_with("~") {
+                    warnings.push(
+                        "`~` in data_dir is not the home directory, but a directory of that name; \
+                         use an absolute path."
+                            .to_owned(),
+                    );
+                }
+                Ok(Self { source: path.map(Path::to_owned), doubts: warnings, ..config })
+            }
             // A warning may explain an error, for example one that an invisible character causes.
             Err(ConfigErrors(problems)) => Err(ConfigErrors([problems, warnings].concat())),
         }

@@ -258,6 +258,8 @@ fn invisible_character_is_reported_in_valid_and_invalid_files() {
     assert!(error.contains(named), "{error}");
     let doubts = load("data_dir = \"/data\u{200b}\"").expect("the config is valid").doubts;
     assert!(doubts.len() == 1 && doubts[0].contains("U+200B"), "{doubts:?}");
+    let doubts = load("data_dir = \"~/oarlock\"").expect("the config is valid").doubts;
+    assert!(doubts.len() == 1 && doubts[0].contains("absolute path"), "{doubts:?}");
     let plain = load("\u{feff}node_id =\t2 # f\u{fc}r\u{a0}uns\r\n").expect("the config is valid");
     assert_eq!(plain.doubts, [""; 0]);
     assert!(load("").expect("the config is valid").doubts[0].contains("IS EMPTY"));
