@@ -123,6 +123,8 @@ Examples:
 
 const MORE: &str = "More: oarlock COMMAND --help, oarlock help options, oarlock help exit-codes";
 
+const RARE_OPTIONS_HINT: &str = "More options (--probe, --stop-before, …): oarlock man | man -l -";
+
 const SHARED_OPTIONS: &str = "Global options (--endpoint, -o json, …): oarlock help options";
 
 pub(super) const EXIT_CODES: &str = "\
@@ -159,8 +161,14 @@ pub(super) fn human_readable(root: Command) -> Command {
     with_aliases(root)
         .mut_subcommands(|command| with_pages(command, width))
         .mut_subcommand("run", |run| {
+            let footer = run.get_after_long_help().cloned().unwrap_or_default();
             with_common_options(run)
+                .mut_args(|option| {
+                    let name = option.get_long().unwrap_or_default();
+                    if RARE_RUN_OPTIONS.contains(&name) { option.hide(true) } else { option }
+                })
                 .after_help(format!("More options: oarlock run --help\n{SHARED_OPTIONS}"))
+                .after_long_help(format!("{footer}\n\n{RARE_OPTIONS_HINT}"))
         })
         .mut_subcommand("options", |page| page.override_help(options_page))
         .mut_subcommand("exit-codes", |page| page.override_help(EXIT_CODES))
@@ -252,12 +260,10 @@ fn with_pages(command: Command, width: usize) -> Command {
         .after_long_help(footer)
 }
 
-/// Moves the common options of `run` into the first section, and hides the others from `-h`. The
-/// rare options are also hidden from `--help`.
+/// Moves the common options of `run` into the first section, and hides the others from `-h`.
 fn with_common_options(run: Command) -> Command {
     run.mut_args(|option| match option.get_long() {
         Some(name) if COMMON_RUN_OPTIONS.contains(&name) => option.help_heading(None),
-        Some(name) if RARE_RUN_OPTIONS.contains(&name) => option.hide(true),
         Some(_) => option.hide_short_help(true),
         // Positional arguments are always shown.
         None => option,
@@ -400,6 +406,19 @@ pub(super) fn advise(error: &mut clap::Error) {
         set_hint(error, USE_RUN);
     }
 
+    // `flock` and `etcdctl lock` need no `--`. Without it, each word is a lock name here.
+    if error.kind() == ErrorKind::MissingRequiredArgument && unknown_argument.contains("<COMMAND>")
+    {
+        set_hint(error, "put `--` before the command: `oarlock run LOCK -- COMMAND`");
+    }
+
+    // clap would suggest `--reason`, also in the usage line.
+    if error.kind() == ErrorKind::UnknownArgument && unknown_argument == "--json" {
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::Usage);
+        set_hint(error, "for JSON output, use `-o json`");
+    }
+
     // These quota flags exist, but only for `tokens edit`.
     if usage.contains(" tokens create ") && EDIT_ONLY_QUOTAS.contains(&unknown_argument.as_str()) {
         let hint =
@@ -478,6 +497,14 @@ mod tests {
         assert_eq!(all[..COMMON_RUN_OPTIONS.len()], COMMON_RUN_OPTIONS);
         assert!(all.contains(&"lock-delay".to_owned()));
         assert!(all.iter().all(|name| !RARE_RUN_OPTIONS.contains(&name.as_str())), "{all:?}");
+    }
+
+    #[test]
+    fn habits_from_other_tools_get_a_hint() {
+        let json = output_of("oarlock run a --json");
+        assert!(json.contains("`-o json`") && !json.contains("--reason"), "{json}");
+        let command = output_of("oarlock run a echo hi");
+        assert!(command.contains("put `--` before the command"), "{command}");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use clap::{Arg, Command, CommandFactory};
 
 use crate::cli::Arguments;
+use crate::cli::commands::completions;
 use crate::cli::help::{self, EXIT_CODES, GROUPS, WIDTH};
 use crate::cli::output::screen::wrapped;
 
@@ -183,6 +184,58 @@ fn cli_reference_is_current() {
         std::fs::read_to_string(PATH).is_ok_and(|stored| stored == page),
         "docs/reference/cli.md is stale; run this test with OARLOCK_WRITE_DOCS=1"
     );
+}
+
+/// Returns the name and the long options of each visible command, from the parser's definitions.
+fn options_by_command(parent: &Command, parent_name: &str) -> Vec<(String, Vec<String>)> {
+    let mut commands = Vec::new();
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = format!("{parent_name} {}", command.get_name());
+        let options = command.get_arguments().filter(|option| !option.is_hide_set());
+        let options = options.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect();
+        commands.extend(options_by_command(command, &name));
+        commands.push((name, options));
+    }
+    commands
+}
+
+/// Returns the text between the first `start` and the next `end`.
+fn section<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+    let (_, rest) = text.split_once(start).unwrap_or_else(|| panic!("{start:?} is missing"));
+    rest.split(end).next().unwrap_or_default()
+}
+
+/// Whether an item of `list` starts with the option. A mention in another text does not count.
+fn has_item(list: &str, item_start: &str, option: &str) -> bool {
+    let mut names = list.split(item_start).skip(1).flat_map(|item| {
+        let head = item.split(['\n', ':']).next().unwrap_or_default();
+        head.split([' ', '`', '=', '['])
+    });
+    names.any(|name| name == option)
+}
+
+#[test]
+fn cli_reference_and_manual_page_list_every_option() {
+    let root = Arguments::command();
+    let reference = page();
+    let mut roff = Vec::new();
+    completions::write_pages(help::complete(&root), &mut roff).expect("the page is rendered");
+    let roff = String::from_utf8(roff).expect("the page is UTF-8");
+    let manual = roff.replace("\\fB", "").replace("\\fR", "").replace("\\-", "-");
+
+    let globals = root.get_arguments().filter_map(Arg::get_long).map(|long| format!("--{long}"));
+    let mut commands = options_by_command(&root, "oarlock");
+    commands.push(("oarlock".to_owned(), globals.collect()));
+
+    for (name, options) in commands {
+        let heading = if name == "oarlock" { "Global options" } else { &name };
+        let in_reference = section(&reference, &format!("# {heading}\n"), "\n##");
+        let in_manual = section(&manual, &format!(".SH SYNOPSIS\n{name} "), ".SH SYNOPSIS");
+        for option in options {
+            assert!(has_item(in_reference, "\n- ", &option), "the reference lacks {name} {option}");
+            assert!(has_item(in_manual, "\n.TP\n", &option), "the man page lacks {name} {option}");
+        }
+    }
 }
 
 #[test]

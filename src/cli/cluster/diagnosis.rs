@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout};
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::{GlobalArgs, TlsMode};
 use crate::cli::cluster::probe;
+use crate::cli::flags::warning::warn;
 use crate::cli::output::error::{INSECURE_ADVICE, insecure_cause};
 use crate::cli::output::rejection::{self, TLS_ADVICE, TLS_REQUIRED, UNKNOWN};
 
@@ -75,6 +76,9 @@ pub(crate) const DNS_ADVICE: &str = "check the host names, and the name servers 
 
 pub(crate) const NOT_A_NODE_ADVICE: &str =
     "check that --endpoint is the address of an oarlock node";
+
+const FIRST_STEPS: &str =
+    "No node is running on this host. Start a cluster with `oarlock dev`, or set OARLOCK_ENDPOINTS";
 
 impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -203,6 +207,12 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<NodeSta
             ProbeError::NeedsToken(globals.token_advice())
         }
         ClientError::Refused(problem) if problem.kind == TLS_REQUIRED => ProbeError::TlsRequired,
+        // Every release has this route.
+        ClientError::Refused(problem) if problem.kind == "not-found" && address.contains('/') => {
+            ProbeError::UnexpectedResponse(
+                "the API is not under this path; the CLI adds /v1 itself".to_owned(),
+            )
+        }
         ClientError::Refused(problem) => ProbeError::Rejected(problem),
         ClientError::Insecure(reason) => ProbeError::Insecure(insecure_cause(&reason).to_owned()),
         ClientError::Protocol(reason) => ProbeError::UnexpectedResponse(reason),
@@ -214,7 +224,7 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<NodeSta
 }
 
 /// Queries the cluster status from the given nodes concurrently.
-async fn query_all(
+pub(crate) async fn query_all(
     globals: &GlobalArgs,
     addresses: Vec<String>,
 ) -> Vec<(String, Result<NodeStatus, ProbeError>)> {
@@ -420,14 +430,32 @@ pub(crate) async fn with_diagnosis<T>(
         Err(error) if error.kind() == Some("unauthenticated") && globals.is_anonymous() => {
             Err(error.with_message(globals.token_advice()))
         }
+        Err(error) if error.kind() == Some("not-found") && globals.has_gateway() => {
+            Err(diagnose_unknown_route(globals, error).await)
+        }
         result => result,
     }
+}
+
+/// Tells a wrong path in an endpoint from a node that is too old for the request.
+async fn diagnose_unknown_route(globals: &GlobalArgs, error: CliError) -> CliError {
+    for (address, response) in query_all(globals, globals.addresses()).await {
+        if let Err(reason @ ProbeError::UnexpectedResponse(_)) = response {
+            return error.with_message(format!("{address}: {reason}"));
+        }
+    }
+    error
 }
 
 /// Waits for [`DIAGNOSE_AFTER`], and returns the error with which to abort a command that no running
 /// node can serve.
 async fn diagnose_slow_command(globals: &GlobalArgs) -> Option<CliError> {
     sleep(DIAGNOSE_AFTER).await;
+
+    // The command continues, because a script may just have started `oarlock dev`.
+    if is_dev_cluster_missing(globals).await {
+        warn(&format!("cannot connect, and retrying. {FIRST_STEPS}"));
+    }
     find_tls_mismatch(globals, globals.addresses()).await.map(CliError::usage)
 }
 
@@ -447,7 +475,11 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
 
     // If TLS is not the cause, the user may not have started a cluster yet.
     let Some(mismatch) = find_tls_mismatch(globals, resolved).await else {
-        return with_first_steps(globals, error).await;
+        if is_dev_cluster_missing(globals).await {
+            let message = format!("{}\n  {FIRST_STEPS}", error.message);
+            return error.with_message(message);
+        }
+        return error;
     };
 
     // An unknown outcome means that a request was sent, and the exit code has to keep saying so.
@@ -458,27 +490,15 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
     CliError::usage(mismatch)
 }
 
-/// Adds getting-started advice to an error if the default endpoints are in use and nothing listens
-/// on any of them.
-async fn with_first_steps(globals: &GlobalArgs, error: CliError) -> CliError {
+/// Returns true if the default endpoints are in use, and nothing listens on any of them.
+async fn is_dev_cluster_missing(globals: &GlobalArgs) -> bool {
     let addresses = globals.addresses();
-    if addresses != Options::default().endpoints {
-        return error;
+    if addresses != Options::default().endpoints || !globals.is_direct() {
+        return false;
     }
 
-    let findings = join_all(addresses.iter().map(|address| examine(globals, address))).await;
-    let is_nothing_listening =
-        findings.iter().all(|finding| matches!(finding, Some(ProbeError::NotListening(_))));
-    if !is_nothing_listening {
-        return error;
-    }
-
-    let message = format!(
-        "{}\n  No node is running on this host. Start a cluster with `oarlock dev`, or set \
-         OARLOCK_ENDPOINTS",
-        error.message
-    );
-    error.with_message(message)
+    let connections = addresses.iter().map(|address| timeout(NODE_DEADLINE, dial(address)));
+    join_all(connections).await.iter().all(|connection| matches!(connection, Ok(Err(_))))
 }
 
 /// Probes some endpoints, and describes the TLS misconfiguration that prevents communication with

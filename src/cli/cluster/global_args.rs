@@ -191,6 +191,14 @@ impl GlobalArgs {
         self.has_default_endpoints =
             self.endpoints.is_empty() && variable("OARLOCK_ENDPOINTS").is_none();
 
+        // A script may pass such a variable on, in the flag or in the right variable.
+        if self.endpoints.is_empty()
+            && let Some(ignored) = variable("OARLOCK_ENDPOINT")
+            && Some(ignored) != variable("OARLOCK_ENDPOINTS")
+        {
+            warn("OARLOCK_ENDPOINT is ignored; the variable is named OARLOCK_ENDPOINTS");
+        }
+
         let (source, endpoint_list) = if !self.endpoints.is_empty() {
             ("--endpoint", self.endpoints.join(","))
         } else if let Some(endpoint_list) = variable("OARLOCK_ENDPOINTS") {

@@ -36,7 +36,8 @@ pub(crate) fn file_error(path: &Path, reason: &str) -> CliError {
 pub(super) fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
     let span = error.span().unwrap_or_default();
     let advice = invisible::quote_advice(text, span.start);
-    at_line(text, &span, &format!("{}{advice}", error.message().trim_end()))
+    let message = error.message().replace("expected a sequence", "expected a list in brackets");
+    at_line(text, &span, &format!("{}{advice}", message.trim_end()))
 }
 
 /// Prefixes a message with the number of the line in which `span` starts.

@@ -18,7 +18,7 @@ pub(crate) struct AcquireOptionArgs {
     /// Read the build number, job link and reason from the CI environment, and wait up to 1h.
     /// Supports GitHub, GitLab, Jenkins, Buildkite, Azure Pipelines, Forgejo and Gitea. Explicit
     /// options take precedence. Builds are ordered only for branch pushes and pull requests, within
-    /// one pipeline and branch
+    /// one pipeline, which is the series of builds of one workflow on one branch
     #[arg(long)]
     pub(crate) ci: bool,
     /// Reason for holding the lock, shown to blocked clients

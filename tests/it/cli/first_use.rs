@@ -2,12 +2,14 @@
 //! as a result.
 
 use std::fs;
-use std::process::Command;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
 use crate::cli::named_holders::{Shell, assert_contains, output_expecting};
 use crate::support::cluster::{Cluster, eventually, free_address};
+use crate::support::requires::{ROOT, require};
 
 fn oarlock(cluster: &Cluster, token: &str, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -99,6 +101,49 @@ fn token_file_that_overrides_another_token_causes_warning() {
     with_pipe.args(["-c", script, env!("CARGO_BIN_EXE_oarlock")]).current_dir(&cluster.dir);
     with_pipe.env("OARLOCK_ENDPOINTS", cluster.api(1)).env("OARLOCK_ACCESS_TOKEN", &admin);
     assert!(!output_of(with_pipe).contains("warning"));
+}
+
+#[test]
+fn ignored_endpoint_variable_causes_warning() {
+    let shell = Shell::new();
+    let text = shell.run_expecting(0, "OARLOCK_ENDPOINT=other:1 oarlock run first-use/one -- true");
+    assert_contains(&text, "warning: OARLOCK_ENDPOINT is ignored");
+
+    let passed_on = "export OARLOCK_ENDPOINT=$OARLOCK_ENDPOINTS; oarlock whoami
+                     OARLOCK_ENDPOINTS= oarlock whoami --endpoint $OARLOCK_ENDPOINT";
+    assert!(!shell.run_expecting(0, passed_on).contains("warning"));
+}
+
+#[test]
+fn endpoint_with_wrong_path_is_not_taken_for_older_release() {
+    let shell = Shell::new();
+    for command in ["status", "list", "acquire first-use/path", "run first-use/path -- true"] {
+        let script = format!("oarlock --endpoint $OARLOCK_ENDPOINTS/v1 {command}");
+        // A busy host can miss the deadline of the probe.
+        eventually(&script, || {
+            let output = shell.command(&script).output().expect("the command starts");
+            let has_advice = String::from_utf8_lossy(&output.stderr).contains("adds /v1 itself");
+            (output.status.code() == Some(2) && has_advice).then_some(())
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn missing_cluster_is_reported_while_command_still_retries() {
+    require(&[ROOT]);
+    // Nothing listens on the default endpoints of a new network namespace.
+    let mut command = Command::new("unshare");
+    command.args(["--net", env!("CARGO_BIN_EXE_oarlock"), "run", "a", "--timeout", "1m", "--"]);
+    command.arg("true").env_remove("OARLOCK_ENDPOINTS").stderr(Stdio::piped());
+    let mut child = command.spawn().expect("the command starts");
+
+    let mut first_line = String::new();
+    let read = BufReader::new(child.stderr.as_mut().expect("a pipe")).read_line(&mut first_line);
+    child.kill().expect("the signal is sent");
+    child.wait().expect("the command exits");
+    read.expect("the line is text");
+    assert_contains(&first_line, "retrying. No node is running on this host");
 }
 
 #[test]

@@ -71,3 +71,15 @@ fn force_release_prints_command_that_ends_lock_delay() {
     assert_contains(&shell.run_expecting(0, command), "no effect");
     shell.run_expecting(0, "oarlock acquire revoke/a");
 }
+
+#[test]
+fn force_release_with_wrong_token_warns_that_lock_is_still_held() {
+    let shell = Shell::new();
+    let token = &shell.json("acquire revoke/typo --ttl 1h")["token"];
+    let force = "oarlock force-release revoke/typo --reason x --token";
+    let text = shell.run_expecting(0, &format!("{force} 999999999"));
+    assert_contains(&text, "warning: revoke/typo is still held");
+
+    let retried = shell.run_expecting(0, &format!("{force} {token}; {force} {token}"));
+    assert!(!retried.contains("warning"), "{retried}");
+}

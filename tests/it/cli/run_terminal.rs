@@ -358,6 +358,34 @@ fn handled_ctrl_c_is_stop_unless_exit_code_is_0() {
 }
 
 #[test]
+fn ctrl_c_that_ends_command_cancels_at_least() {
+    let cluster = Cluster::shared();
+    for (index, wrapper) in WRAPPERS.iter().enumerate() {
+        let mut terminal = Terminal::with_shell(&cluster);
+        let wrapper = format!("{wrapper} terminal/at-least-{index} --at-least 1h --");
+        terminal.start_job(&wrapper, &format!("trap 'exit 3' INT; echo $$ > pid; {IDLE}"));
+        terminal.pid("pid");
+        terminal.press("\x03");
+        terminal.expect("<3> ");
+    }
+}
+
+#[test]
+fn piped_history_mentions_omitted_reasons_only_on_terminal() {
+    let cluster = Cluster::shared();
+    let mut terminal = Terminal::with_shell(&cluster);
+    terminal.press("$OARLOCK run terminal/history --reason demo -- true\n");
+    terminal.expect("<0> ");
+    terminal.press("$OARLOCK history terminal/history > table\n");
+    terminal.expect("use -o json");
+    terminal.expect("<0> ");
+    terminal.press("$OARLOCK history terminal/history > both 2>&1\n");
+    terminal.expect("<0> ");
+    assert!(terminal.read("table").ends_with("released\n"));
+    assert_eq!(terminal.read("both"), terminal.read("table"));
+}
+
+#[test]
 fn signal_reaches_each_process_once_by_any_route() {
     let cluster = Cluster::shared();
     // SIGUSR1 is forwarded after the signal under test, so it also follows any second copy.

@@ -106,8 +106,7 @@ fn killed_terraform_run_releases_state_lock() {
 #[test]
 fn freeze_apply_makes_cluster_match_file() {
     let shell = Shell::new();
-    let file =
-        read("docs/recipes/jobs/freezes.toml").replace("prod/", "applied/").replace("2027", "2127");
+    let file = read("docs/recipes/jobs/freezes.toml").replace("prod/", "applied/");
     let apply = |code, text: &str, flag: &str| {
         write(&shell, "freezes.toml", text);
         shell.run_expecting(code, &format!("oarlock freeze --apply freezes.toml {flag}"))
@@ -157,8 +156,7 @@ fn freeze_apply_ignores_same_name_of_other_identity() {
     };
     let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
     let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");
-    fs::write(&path, read("docs/recipes/jobs/freezes.toml").replace("2027", "2127"))
-        .expect("the file is written");
+    fs::write(&path, read("docs/recipes/jobs/freezes.toml")).expect("the file is written");
     eventually("the file is applied", || by(&team, "freeze --apply freezes.toml"));
     fs::write(&path, "as = 'shop'").expect("the file is written");
     let lifted = |token| {

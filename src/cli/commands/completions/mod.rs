@@ -91,7 +91,7 @@ pub(crate) fn man(command: Command) -> Result<(), CliError> {
     Ok(())
 }
 
-fn write_pages(command: Command, page: &mut Vec<u8>) -> io::Result<()> {
+pub(in crate::cli) fn write_pages(command: Command, page: &mut Vec<u8>) -> io::Result<()> {
     Man::new(command.clone()).render(page)?;
 
     // The global options were rendered above, and are hidden in each command's section.

@@ -247,7 +247,7 @@ impl FreezeTable {
         // A date alone does not say whether that day is included, and a time alone moves each day.
         if !matches!(time.local, LocalTime::DateTime(_)) {
             return Err(with_key(
-                "expected a date and a time, such as \"2026-12-24 18:00\"".into(),
+                "expected a date and a time, such as \"2099-12-24 18:00\"".into(),
             ));
         }
 
@@ -333,6 +333,7 @@ mod tests {
             ("for = '2h'", "use `from` and `until`"),
             ("until = '2026-12-24 18:00'", "`from` with `until`"),
             ("until_lifted = true\nexcept = ['stage/web']", "not under"),
+            ("until_lifted = true\nexcept = 'prod/status'", "expected a list in brackets"),
             ("", "exactly one"),
             ("until_lifted = true\nevery = 'daily 01:00 to 02:00'", "exactly one"),
             ("from = 2026-12-23\nuntil = 2026-12-24", "18:00"),

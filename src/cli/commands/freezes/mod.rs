@@ -82,7 +82,7 @@ pub(crate) struct FreezeArgs {
     #[arg(long)]
     owner: Option<String>,
     /// Create the freeze as this named holder. Running the command again then updates the freeze,
-    /// and `oarlock thaw --as` lifts it. `OARLOCK_AS` is ignored, so that the end of a pipeline
+    /// and `oarlock thaw --as` lifts it. `OARLOCK_AS` is ignored, so that the end of a CI run
     /// does not lift a freeze by accident
     #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
     holder: Option<String>,

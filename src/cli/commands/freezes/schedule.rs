@@ -29,10 +29,11 @@ const WARNING_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Scheduled freezes")]
 pub(crate) struct ScheduleArgs {
-    /// Start time, such as "2026-12-24 18:00". Requires --until or --for [default: now]
+    /// Start time, such as "fri 18:00" or "2099-12-24 18:00". Requires --until or --for
+    /// [default: now]
     #[arg(long, value_name = "TIME", conflicts_with_all = ["every", "until_lifted"])]
     from: Option<String>,
-    /// End time, such as "2026-12-27 08:00" or "mon 08:00"
+    /// End time, such as "mon 08:00" or "2099-12-27 08:00"
     #[arg(long, value_name = "TIME", group = "end")]
     until: Option<String>,
     /// Weekly schedule, such as "fri 17:00 to mon 08:00" or "mon-fri 18:00 to 07:00"
@@ -296,6 +297,23 @@ mod tests {
         assert!(flags.add_to(&mut request).expect("the plan is valid"));
         assert_eq!(request.until.as_deref(), Some("2099-12-24T19:00:00Z"));
         assert_eq!(request.for_ms, TtlMs::Absent);
+    }
+
+    #[test]
+    fn example_times_in_help_are_accepted() {
+        let command = ScheduleArgs::augment_args(clap::Command::new("freeze"));
+        let examples = |name: &str| -> Vec<String> {
+            let option = command.get_arguments().find(|option| option.get_id() == name);
+            let help = option.and_then(clap::Arg::get_help).expect("the option has help");
+            help.to_string().split('"').skip(1).step_by(2).map(str::to_owned).collect()
+        };
+        let pairs: Vec<_> = examples("from").into_iter().zip(examples("until")).collect();
+        assert!(!pairs.is_empty());
+        for (from, until) in pairs {
+            let flags =
+                ScheduleArgs { from: Some(from), until: Some(until), every: None, zone: None };
+            flags.add_to(&mut FreezeRequest::default()).expect("the example is valid");
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ use crate::cli::flags::duration;
 use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::quoted;
 use crate::cli::flags::parsers::lock_name;
+use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::DelayCause;
 use crate::cli::output::time_format::span_ms;
@@ -40,14 +41,15 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Example: oarlock force-release deploy/prod --token 4711 --reason "runner 7 hangs"
 ///
-/// Example: oarlock force-release deploy/prod --waiter 9f3c0a7be214 --reason "stuck pipeline"
+/// Example: oarlock force-release deploy/prod --waiter 9f3c0a7be214 --reason "stuck job"
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").args(["token", "all", "waiter"]).required(true))]
 pub(crate) struct ForceReleaseArgs {
     /// Name of the lock
     #[arg(value_parser = lock_name)]
     name: String,
-    /// Revoke only the grant with this fencing token, as shown by `oarlock inspect`
+    /// Revoke only the grant with this fencing token, as shown by `oarlock inspect`. The exit code
+    /// is 0 even if no holder has it
     #[arg(long)]
     token: Option<u64>,
     /// Revoke all grants, including any made since you inspected the lock
@@ -95,6 +97,18 @@ pub(crate) async fn force_release(
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
     let after = client.inspect_all(name, LINEARIZABLE).await.ok();
     globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), after.as_ref()));
+
+    // The exit code is 0, because a retry must succeed after the first attempt has revoked the grant.
+    if let Some(token) = token
+        && forced.released.is_empty()
+        && after.is_some_and(|after| after.lock.held)
+    {
+        let name = quoted(name);
+        warn(&format!(
+            "{name} is still held, because no holder has the fencing token {token}; \
+             `oarlock inspect {name}` shows the current tokens"
+        ));
+    }
     Ok(())
 }
 

@@ -55,7 +55,7 @@ pub(crate) struct RenewArgs {
 ///
 /// A lock name without a holder name releases a lock that `oarlock run --on-failure keep` has kept
 /// for your identity. With --as or `OARLOCK_AS`, such a lock stays held, so that the cleanup of a
-/// pipeline does not free it.
+/// CI run does not free it.
 ///
 /// Commands that are still running under released locks lose them. Such a lock stays in lock-delay for
 /// the rest of the command's --ttl, or for its --lock-delay if that is longer.

@@ -5,13 +5,13 @@ mod table;
 mod timeline;
 
 use std::fmt::Write as _;
+use std::io::{self, IsTerminal as _};
 use std::slice;
 use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{History, PastGrant, who};
 
-use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::duration;
 use crate::cli::flags::parsers::freeze_scope;
@@ -19,8 +19,11 @@ use crate::cli::output::escape::escape_line;
 use crate::cli::output::owners;
 use crate::cli::output::screen::Screen;
 use crate::cli::output::time_format::compact;
+use crate::cli::{CliError, note};
 
 /// Show who held a lock, when, and how each grant ended
+///
+/// In a pipe, the table has no build numbers and no reasons from --reason. Use -o json for those.
 ///
 /// Example: oarlock history deploy/prod
 ///
@@ -74,7 +77,15 @@ pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(
     let page = client.history(&name, args.before, args.limit).await?;
     match globals.screen() {
         Some(screen) if !page.grants.is_empty() => Screen::print(&table::draw(&page, &screen)),
-        _ => globals.show(&page, format_page),
+        _ => {
+            globals.show(&page, format_page);
+
+            // The hint is for a person who pipes the table, and must not fill the log of a script.
+            let has_reason = page.grants.iter().any(|grant| grant.metadata.contains_key("reason"));
+            if has_reason && !globals.is_json() && io::stderr().is_terminal() {
+                note("oarlock: in a pipe, the table omits the reasons; use -o json to get them");
+            }
+        }
     }
     Ok(())
 }
