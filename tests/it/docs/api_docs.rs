@@ -177,7 +177,7 @@ fn responses_are_compared_by_fields_and_words() {
 }
 
 #[test]
-fn every_operation_and_error_type_is_documented() {
+fn every_operation_has_an_example() {
     let document = fs::read_to_string(format!("{DOCS}/api/openapi.json")).expect("read OpenAPI");
     let document: Value = serde_json::from_str(&document).expect("the JSON parses");
     let all: String = pages().into_iter().map(|(_, text)| text).collect();
@@ -187,10 +187,5 @@ fn every_operation_and_error_type_is_documented() {
             let has_example = examples.iter().any(|example| example.calls(method, path));
             assert!(has_example, "no page has an example of {method} {path}");
         }
-    }
-    let types = &document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"];
-    for name in types.as_array().expect("error types") {
-        let row = format!("| `{}` |", name.as_str().unwrap_or_default());
-        assert!(all.contains(&row), "errors.md has no row for {name}");
     }
 }

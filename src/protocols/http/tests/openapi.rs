@@ -312,6 +312,27 @@ fn every_error_type_belongs_to_an_operation() {
 }
 
 #[test]
+fn every_error_type_has_the_status_that_the_manual_lists() {
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/errors.md");
+    let page = std::fs::read_to_string(page).expect("the page is readable");
+
+    // A row begins like this: | `lock-held` | 409 |
+    let mut listed = BTreeSet::new();
+    for line in page.lines() {
+        let cells: Vec<&str> = line.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
+        if let ["", name, status, ..] = cells[..]
+            && let Ok(status) = status.parse::<u16>()
+        {
+            listed.insert((name, status));
+        }
+    }
+
+    let served: BTreeSet<_> = PROBLEMS.iter().map(|kind| (kind.name, kind.status)).collect();
+    let differences: Vec<_> = listed.symmetric_difference(&served).collect();
+    assert!(differences.is_empty(), "only in errors.md or only in the code: {differences:?}");
+}
+
+#[test]
 fn request_schemas_forbid_unknown_fields() {
     let schemas = schemas::schemas();
     for op in OPERATIONS {

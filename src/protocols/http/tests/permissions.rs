@@ -1,7 +1,6 @@
 //! Authentication, permissions and quotas on every route, and the effect of a revoked or expired
 //! token on requests in progress.
 
-use oarlock_service::pause_detector::Checkpoint;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,10 @@ use axum::http::{Method, Request};
 use axum::response::Response;
 use http_body_util::BodyExt;
 use oarlock_service::Options;
-use oarlock_service::identity::auth::permission::Action;
+use oarlock_service::identity::auth::permission::Action::{
+    self, Acquire, Admin, Backup, Force, Inspect,
+};
+use oarlock_service::pause_detector::Checkpoint;
 use serde_json::{Value, json};
 
 use super::{Node, PORT_OF_A_PROXY, all_operations};
@@ -20,6 +22,97 @@ use crate::http::{Api, App};
 use crate::net::protocol::Peer;
 
 const NAME: &str = "team/jobs/x";
+
+/// Every operation, grouped by the actions of which its caller needs one. The list follows
+/// docs/reference/access-control.md, and not the route table, so that it detects a wrong entry there.
+const PERMISSIONS: &[(&[Action], &[&str])] = &[
+    (
+        &[],
+        &[
+            "GET /",
+            "GET /page/{file}",
+            "GET /openapi.json",
+            "GET /livez",
+            "GET /readyz",
+            "POST /v1/tokens/init",
+        ],
+    ),
+    (&[Acquire, Inspect, Force, Admin, Backup], &["GET /v1/whoami", "GET /v1/usage"]),
+    (
+        &[Acquire],
+        &[
+            "POST /v1/locks",
+            "POST /v1/locks/{name}",
+            "GET /v1/hold/{name}",
+            "GET /v1/leases/{id}",
+            "PATCH /v1/leases/{id}",
+            "DELETE /v1/leases/{id}",
+            "POST /v1/leases/{id}/renew",
+            "POST /v1/leases/{id}/hand-over",
+            "POST /v1/failures",
+            "DELETE /v1/kept/{name}",
+            "GET /v1/holders",
+            "POST /v1/holders/renew",
+            "POST /v1/holders/release",
+            "POST /v1/sessions",
+            "GET /v1/sessions/{id}",
+            "DELETE /v1/sessions/{id}",
+            "POST /v1/sessions/{id}/renew",
+            "PUT /v1/values/{name}",
+            "DELETE /v1/values/{name}",
+            "POST /v1/freezes",
+        ],
+    ),
+    (
+        &[Inspect],
+        &[
+            "GET /v1/locks",
+            "GET /v1/locks/{name}",
+            "GET /v1/overview",
+            "GET /v1/history",
+            "GET /v1/history/{name}",
+            "GET /v1/watch",
+            "GET /v1/metrics",
+            "GET /metrics",
+            "GET /v1/cluster",
+            "GET /v1/cluster/level",
+            "GET /v1/cluster/stoppages",
+        ],
+    ),
+    (&[Acquire, Inspect], &["POST /v1/fence", "GET /v1/values/{name}", "GET /v1/freezes"]),
+    (&[Force], &["DELETE /v1/locks/{name}", "POST /v1/freezes/lift", "POST /v1/freezes/edit"]),
+    (&[Acquire, Force], &["DELETE /v1/freezes/{id}"]),
+    (
+        &[Admin],
+        &[
+            "POST /v1/cluster/leader",
+            "GET /v1/members",
+            "POST /v1/members",
+            "DELETE /v1/members/{id}",
+            "POST /v1/members/{id}/promote",
+            "POST /v1/members/{id}/replace",
+            "GET /v1/tokens",
+            "POST /v1/tokens",
+            "DELETE /v1/tokens/{id}",
+            "GET /v1/identities",
+            "POST /v1/identities",
+            "GET /v1/issuers",
+            "POST /v1/issuers",
+            "DELETE /v1/issuers/{id}",
+        ],
+    ),
+    (&[Admin, Backup], &["GET /v1/backup", "POST /v1/backup", "POST /v1/backup/confirm"]),
+];
+
+fn expected_actions(route: Route, method: &Method) -> &'static [Action] {
+    let operation = format!("{method} {}", route.pattern);
+    for (actions, operations) in PERMISSIONS {
+        if operations.contains(&operation.as_str()) {
+            return actions;
+        }
+    }
+    panic!("decide who may send {operation}, and add it to `PERMISSIONS`");
+}
 
 /// Returns the path and body of an example request. Its ids do not exist, so an authorized request
 /// gets a 404 or a similar error.
@@ -170,8 +263,8 @@ impl Node {
 
 fn scoped(verb: Action, prefix: &str) -> String {
     match verb {
-        Action::Admin | Action::Backup => verb.to_string(),
-        Action::Acquire | Action::Inspect | Action::Force => format!("{verb}:{prefix}"),
+        Admin | Backup => verb.to_string(),
+        Acquire | Inspect | Force => format!("{verb}:{prefix}"),
     }
 }
 
@@ -185,9 +278,13 @@ async fn every_route_enforces_authentication_and_permissions() {
         node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await.0,
         200
     );
-    let mut rejected = 0;
-    for (route, method) in all_operations().await {
-        let verbs = route.actions(&method);
+
+    let served = all_operations().await;
+    let listed: usize = PERMISSIONS.iter().map(|(_, operations)| operations.len()).sum();
+    assert_eq!(served.len(), listed, "`PERMISSIONS` must list each served operation once");
+
+    for (route, method) in served {
+        let verbs = expected_actions(route, &method);
         let (path, body) = example(route, &method);
         let status = async |token: Option<&str>| {
             node.open(&method, &path, body, token).await.status().as_u16()
@@ -200,14 +297,12 @@ async fn every_route_enforces_authentication_and_permissions() {
             assert_eq!(status(Some(unknown)).await, expected, "{what}");
             continue;
         }
-        rejected += 1;
         for nobody in [None, Some(unknown), Some(revoked.as_str()), Some("nonsense"), Some("")] {
             assert_eq!(status(nobody).await, 401, "{what} with {nobody:?}");
         }
         let others: Vec<String> = Action::ALL
             .into_iter()
             .filter(|verb| !verbs.contains(verb))
-            .filter(|verb| *verb != Action::Admin || !verbs.contains(&Action::Backup))
             .map(|verb| verb.to_string())
             .collect();
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
@@ -224,7 +319,6 @@ async fn every_route_enforces_authentication_and_permissions() {
             assert!(![401, 403].contains(&actual), "{what} with the right: {actual}");
         }
     }
-    assert!(rejected > 25, "only {rejected} calls were tried");
 }
 
 #[tokio::test(start_paused = true)]
@@ -249,7 +343,7 @@ async fn first_token_is_created_only_locally_and_only_once() {
     let (status, first) = node.init("[::ffff:127.0.0.1]:9", false).await;
     assert_eq!(status, 200, "{first}");
     assert_eq!(node.get("/v1/locks").await.status, 401, "a token is now required");
-    assert_eq!(node.init("127.0.0.1:9", false).await.0, 403, "there is one to ask");
+    assert_eq!(node.init("127.0.0.1:9", false).await.0, 403, "an administrator exists");
     let admin = first["access_token"].as_str().expect("`access_token` is a string");
     let (status, all) = node.send_json("GET", "/v1/tokens", Value::Null, admin).await;
     assert_eq!((status, all["tokens"].as_array().map(Vec::len)), (200, Some(1)));
@@ -270,10 +364,9 @@ async fn client_listener_rejects_administration_for_every_caller() {
         for token in [None, Some(admin.as_str())] {
             let status = clients.open(&method, &path, body, token).await.status().as_u16();
             let what = format!("{method} {path}: {status}");
-            let verbs = route.actions(&method);
-            let is_administration = verbs == [Action::Admin]
-                || verbs == [Action::Backup]
-                || matches!(route.pattern, "/metrics" | "/v1/tokens/init");
+            let is_administration =
+                matches!(expected_actions(route, &method), [Admin] | [Admin, Backup])
+                    || matches!(route.pattern, "/metrics" | "/v1/tokens/init");
             assert_eq!(status == 421, is_administration, "{what}");
             elsewhere += u32::from(status == 421);
         }
@@ -463,7 +556,7 @@ async fn rate_wait_and_stream_quotas_apply_per_identity() {
     assert_eq!(
         node.send_json("GET", "/v1/locks", Value::Null, &admin).await.0,
         200,
-        "the token lacks the permission"
+        "the administrator has no rate quota"
     );
     tokio::time::advance(Duration::from_millis(200)).await;
     assert_eq!(node.send_json("GET", "/v1/locks", Value::Null, &one).await.0, 200);
