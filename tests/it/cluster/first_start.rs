@@ -35,3 +35,15 @@ fn node_that_waits_to_bootstrap_says_so_and_serves_afterwards() {
     cluster.wait_ready(1);
     assert_eq!(cluster.acquire("a", acquire).status, 200);
 }
+
+#[test]
+fn overlapping_addresses_fail_first_start_before_bootstrap() {
+    // The other members never start, so a node that reached the bootstrap would wait for them.
+    let mut cluster = Cluster::configured("");
+    // A leading zero in the port makes the address another string.
+    let same_address = cluster.api(1).replace(':', ":0");
+    cluster.add_settings(1, &format!("redis_address = '{same_address}'"));
+    cluster.restart(1);
+    assert_eq!(cluster.wait_exit(1), 5);
+    assert!(cluster.log(1).contains("cannot listen"), "{}", cluster.log(1));
+}

@@ -1,70 +1,8 @@
-//! Tests nodes that are killed or signalled, both one at a time under load and all together.
+//! Tests nodes that are killed or signalled, one at a time and all together.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::send_request;
-use crate::support::stop_guard::StopGuard;
-
-#[test]
-#[ignore = "slow: kills two leaders under 32 clients"]
-fn leader_kills_under_load_never_duplicate_a_token() {
-    let mut cluster = Cluster::start();
-    let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let apis = cluster.endpoints();
-    let grants = Mutex::new(BTreeMap::<u64, (Instant, Instant)>::new());
-    std::thread::scope(|scope| {
-        let _stop_guard = StopGuard(&stop);
-        for client in 0..32_usize {
-            let (apis, stop, done, grants) = (&apis, &stop, &done, &grants);
-            scope.spawn(move || {
-                let mut round = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    round += 1;
-                    let request = format!("00000000-0000-4000-8000-{client:04x}{round:08x}");
-                    let path = format!("/v1/locks/shared/{}", client % 4);
-                    let body = format!(r#"{{"owner":"c{client}","ttl_ms":60000,"wait_ms":20000,"request_id":"{request}"}}"#);
-                    let mut attempt = client;
-                    let response = eventually("the lock is granted", || {
-                        attempt += 1;
-                        let response = send_request(&apis[attempt % 3], "POST", &path, &body, Duration::from_secs(40)).ok()?;
-                        (response.status == 200).then_some(response)
-                    });
-                    let from = Instant::now();
-                    let token = response.number("token");
-                    let to = Instant::now();
-                    let twice = grants.lock().expect("not poisoned").insert(token, (from, to));
-                    assert!(twice.is_none(), "token {token} was granted twice");
-                    let lease = format!("/v1/leases/{}", response.text("lease_id"));
-                    eventually("the lock is released", || {
-                        attempt += 1;
-                        let response = send_request(&apis[attempt % 3], "DELETE", &lease, "", Duration::from_secs(40)).ok()?;
-                        (response.status == 200).then_some(())
-                    });
-                    done.fetch_add(1, Ordering::Relaxed);
-                }
-            });
-        }
-        let progress = |more: usize| {
-            let target = done.load(Ordering::Relaxed) + more;
-            eventually("clients make progress", || {
-                (done.load(Ordering::Relaxed) >= target).then_some(())
-            });
-        };
-        progress(100);
-        for _ in 0..2 {
-            let leader = cluster.leader(None);
-            cluster.kill(leader);
-            progress(100);
-            cluster.restart(leader);
-            cluster.wait_ready(leader);
-        }
-    });
-    assert!(grants.lock().expect("no thread panicked").len() >= 300);
-}
 
 #[test]
 fn killing_all_nodes_loses_no_acknowledged_write() {

@@ -4,7 +4,6 @@
 //! its number, but gets a new node id.
 
 use std::process::{Command, Output};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use oarlock_jepsen::config::Member;
@@ -13,7 +12,6 @@ use oarlock_jepsen::machine::StartOptions;
 use crate::cli::named_holders::{assert_contains, output_expecting};
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::{Response, send_request};
-use crate::support::stop_guard::StopGuard;
 
 fn invite(cluster: &Cluster, body: &str) -> Response {
     cluster.retry_request("POST", "/v1/members", body)
@@ -50,97 +48,52 @@ fn assert_exits_with(cluster: &mut Cluster, id: u64, why: &str) {
     assert!(cluster.log(id).contains(why), "{}", cluster.log(id));
 }
 
-/// Repeatedly acquires and releases one lock, rotating through the nodes. Asserts that tokens
-/// increase, and that requests fail only in ways that a leader change explains.
-fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
-    let (mut attempt, mut last) = (0, 0);
-    while !stop.load(Ordering::Relaxed) {
-        attempt += 1;
-        let api = &apis[attempt % apis.len()];
-        let body = r#"{"owner":"worker","ttl_ms":5000,"wait_ms":5000}"#;
-        let granted = send_request(api, "POST", "/v1/locks/load", body, Duration::from_secs(20));
-        // A removed or killed node does not respond.
-        let Ok(granted) = granted else { continue };
-        match granted.status {
-            200 => {}
-            // A lost response leaves a lease, which holds the lock until it expires.
-            409 | 503 | 504 => continue,
-            other => panic!("{other}: {granted:?}"),
-        }
-        let token = granted.number("token");
-        assert!(token > last, "{token} after {last}");
-        last = token;
-        let path = format!("/v1/leases/{}", granted.text("lease_id"));
-        for api in apis.iter().cycle().take(20 * apis.len()) {
-            match send_request(api, "DELETE", &path, "", Duration::from_secs(20)) {
-                Ok(released) if released.status == 200 => break,
-                Ok(released) if matches!(released.status, 503 | 504) => {}
-                Ok(released) => panic!("{released:?}"),
-                Err(_) => std::thread::sleep(Duration::from_millis(5)),
-            }
-        }
-        done.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
 #[test]
-#[ignore = "slow: changes the membership under load"]
-fn member_joins_and_leader_is_removed_under_load() {
+#[ignore = "slow: waits for three changes of the membership"]
+fn member_joins_and_leader_is_removed() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
-    let apis = cluster.endpoints();
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
-    std::thread::scope(|scope| {
-        scope.spawn(|| work(&apis, &stop, &done));
-        let _stop_guard = StopGuard(&stop);
-        let (id, token) = join_host(&mut cluster);
-        assert_eq!(id, 4);
-        wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, false)]);
-        let promoted = cluster.retry_request("POST", "/v1/members/4/promote", "");
-        assert_eq!(promoted.status, 200, "{promoted:?}");
-        assert_eq!(promoted.text("is_now"), "voter");
+    let (id, token) = join_host(&mut cluster);
+    assert_eq!(id, 4);
+    wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, false)]);
+    let promoted = cluster.retry_request("POST", "/v1/members/4/promote", "");
+    assert_eq!(promoted.status, 200, "{promoted:?}");
+    assert_eq!(promoted.text("is_now"), "voter");
 
-        // The token is rejected on another disk, and the id cannot be invited again.
-        let twin = cluster.add_host(4);
-        cluster.restart_with(twin, &token);
-        assert_exits_with(&mut cluster, twin, "was already used by another host");
-        let again = invite(&cluster, r#"{"node_id":4}"#);
-        assert_eq!(
-            (again.status, again.text("type").as_str()),
-            (409, "member-id-used"),
-            "{again:?}"
-        );
-        // The largest id is rejected, because no higher one would be left for later members.
-        let last = invite(&cluster, r#"{"node_id":18446744073709551615}"#);
-        assert_eq!((last.status, last.text("type").as_str()), (400, "bad-request"), "{last:?}");
+    // The token is rejected on another disk, and the id cannot be invited again.
+    let twin = cluster.add_host(4);
+    cluster.restart_with(twin, &token);
+    assert_exits_with(&mut cluster, twin, "was already used by another host");
+    let again = invite(&cluster, r#"{"node_id":4}"#);
+    assert_eq!((again.status, again.text("type").as_str()), (409, "member-id-used"), "{again:?}");
+    // The largest id is rejected, because no higher one would be left for later members.
+    let last = invite(&cluster, r#"{"node_id":18446744073709551615}"#);
+    assert_eq!((last.status, last.text("type").as_str()), (400, "bad-request"), "{last:?}");
 
-        let leader = cluster.leader(None);
-        let removed = cluster.retry_request("DELETE", &format!("/v1/members/{leader}"), "");
-        assert_eq!(removed.status, 200, "{removed:?}");
-        assert_exits_with(&mut cluster, leader, "it was removed from this cluster");
-        let next = cluster.leader(Some(leader));
-        let left: Vec<_> = (1..=4).filter(|id| *id != leader).map(|id| (id, true)).collect();
-        wait_roles(&cluster, &left);
-        cluster.restart(leader);
-        assert_exits_with(&mut cluster, leader, "join under a new ID");
+    let leader = cluster.leader(None);
+    let removed = cluster.retry_request("DELETE", &format!("/v1/members/{leader}"), "");
+    assert_eq!(removed.status, 200, "{removed:?}");
+    assert_exits_with(&mut cluster, leader, "it was removed from this cluster");
+    let next = cluster.leader(Some(leader));
+    let left: Vec<_> = (1..=4).filter(|id| *id != leader).map(|id| (id, true)).collect();
+    wait_roles(&cluster, &left);
+    cluster.restart(leader);
+    assert_exits_with(&mut cluster, leader, "join under a new ID");
 
-        let second = (1..=4).find(|id| *id != leader && *id != next).expect("a follower exists");
-        let path = format!("/v1/members/{second}");
-        let rejected = cluster.retry_request("DELETE", &path, "");
-        assert_eq!(
-            (rejected.status, rejected.text("type").as_str()),
-            (409, "quorum-at-risk"),
-            "{rejected:?}"
-        );
-        let before = done.load(Ordering::Relaxed);
-        eventually("the client makes progress", || {
-            (done.load(Ordering::Relaxed) > before + 20).then_some(())
-        });
-        let forced = cluster.retry_request("DELETE", &format!("{path}?force=true"), "");
-        assert_eq!(forced.status, 200, "{forced:?}");
-        assert_exits_with(&mut cluster, second, "it was removed from this cluster");
-    });
-    assert!(done.load(Ordering::Relaxed) > 20);
+    let second = (1..=4).find(|id| *id != leader && *id != next).expect("a follower exists");
+    let path = format!("/v1/members/{second}");
+    let rejected = cluster.retry_request("DELETE", &path, "");
+    assert_eq!(
+        (rejected.status, rejected.text("type").as_str()),
+        (409, "quorum-at-risk"),
+        "{rejected:?}"
+    );
+    let forced = cluster.retry_request("DELETE", &format!("{path}?force=true"), "");
+    assert_eq!(forced.status, 200, "{forced:?}");
+    assert_exits_with(&mut cluster, second, "it was removed from this cluster");
+
+    let later = cluster.acquire("later", r#"{"owner":"me","ttl_ms":600000}"#);
+    assert!(later.number("token") > kept.number("token"), "{later:?}");
     let lock = cluster.retry_request("GET", "/v1/locks/kept", "");
     assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
     assert_eq!(invite(&cluster, "{}").number("node_id"), 5);

@@ -14,6 +14,6 @@ mod name_churn;
 mod quorum_loss;
 mod released_data;
 mod replaced_disk;
-mod rolling_restart;
+mod restarts;
 mod running_source;
 pub(crate) mod soak;
