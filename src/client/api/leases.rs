@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
-use serde::Deserialize;
 
 use crate::client::Client;
 use crate::clock::since_boot;
@@ -15,36 +14,36 @@ use crate::request::id::request_id;
 use crate::request::json::encode;
 use crate::wire::{EditLeaseRequest, HandOverRequest, Lease, Released, Terms, Wanted, WithTerms};
 
-/// A node's response to a lease renewal: the extended lease, and any competing request for the
-/// lock.
-#[derive(Debug, Deserialize)]
-pub(crate) struct RenewResponse {
-    #[serde(flatten)]
-    pub(crate) lease: Lease,
-    #[serde(flatten)]
-    pub(crate) competing_request: Option<Wanted>,
-}
-
 impl Client {
     /// Renews a lease, and returns it with its new local deadline.
     pub async fn renew(&self, lease_id: &str) -> Result<(Lease, Trust), ClientError> {
-        let (response, lease_deadline) = self.renew_with_details(lease_id).await?;
-        Ok((response.lease, lease_deadline))
+        let (lease, lease_deadline, _body) = self.renew_with_body(lease_id).await?;
+        Ok((lease, lease_deadline))
     }
 
-    /// Renews a lease. The response also reports a competing request.
+    /// Renews a lease. Returns its new local deadline, and any competing request for the lock.
     pub(crate) async fn renew_with_details(
         &self,
         lease_id: &str,
-    ) -> Result<(RenewResponse, Trust), ClientError> {
+    ) -> Result<(Trust, Option<Wanted>), ClientError> {
+        let (_lease, lease_deadline, body) = self.renew_with_body(lease_id).await?;
+
+        // The response has the fields of `Wanted` only while other clients wait. A second pass over
+        // the body costs less than `serde(flatten)`, which first copies every field into a map.
+        let competing_request = serde_json::from_slice(&body).ok();
+        Ok((lease_deadline, competing_request))
+    }
+
+    /// Like [`Client::renew`], but also returns the body of the response.
+    async fn renew_with_body(&self, lease_id: &str) -> Result<(Lease, Trust, Bytes), ClientError> {
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/renew", utf8_percent_encode(lease_id, QUERY));
-        let response: RenewResponse = self.send_renewal(&path).await?;
-        self.observe_ttl(response.lease.ttl_ms);
+        let (lease, body) = self.send_renewal::<Lease>(&path).await?;
+        self.observe_ttl(lease.ttl_ms);
 
         // Any time in the queue was spent before this request, and does not extend the deadline.
-        let lease_deadline = Trust::of_retry(sent_at, &response.lease);
-        Ok((response, lease_deadline))
+        let lease_deadline = Trust::of_retry(sent_at, &lease);
+        Ok((lease, lease_deadline, body))
     }
 
     /// Changes the end or the reason of a lock or a freeze, without a gap and with the same token.

@@ -429,8 +429,7 @@ pub(crate) async fn renew_all(
 ) -> Result<Renewed, ClientError> {
     // Most guards have one lease, which needs no further task.
     if let [lease_id] = &*lease_ids {
-        let (response, lease_deadline) = client.renew_with_details(lease_id).await?;
-        return Ok((lease_deadline, response.competing_request));
+        return client.renew_with_details(lease_id).await;
     }
 
     let mut renewals = JoinSet::new();
@@ -445,9 +444,9 @@ pub(crate) async fn renew_all(
     let mut competing_requests = Vec::new();
     while let Some(joined) = renewals.join_next().await {
         let result = joined.map_err(|error| ClientError::Unknown(error.to_string()))?;
-        let (response, lease_deadline) = result?;
+        let (lease_deadline, competing_request) = result?;
         deadlines.push(lease_deadline);
-        competing_requests.extend(response.competing_request);
+        competing_requests.extend(competing_request);
     }
 
     let Some(earliest_deadline) = deadlines.into_iter().reduce(Trust::earlier_of) else {

@@ -92,17 +92,17 @@ impl Client {
     }
 
     /// Sends a renewal, with a hedging delay short enough to reach another node well before the
-    /// lease expires.
+    /// lease expires. Returns the decoded response and its body.
     pub(crate) async fn send_renewal<T: DeserializeOwned>(
         &self,
         path: &str,
-    ) -> Result<T, ClientError> {
+    ) -> Result<(T, Bytes), ClientError> {
         let mut request = ApiRequest::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
         request.hedge_delay = Duration::from_millis(self.renewal_hedge_ms.load(Relaxed));
         request.is_success_body = is_body_of::<T>;
 
         let (status, body) = self.execute(&request).await?;
-        decode(status, &body)
+        Ok((decode(status, &body)?, body))
     }
 
     /// Lowers the hedging delay of renewals to suit the shortest TTL that this client has seen.
