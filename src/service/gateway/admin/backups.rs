@@ -93,6 +93,6 @@ mod tests {
             },
         };
         stalled(backlog).await;
-        assert_eq!(seconds(), 3_600 + 1_000 + u64::from(IDLE_POLLS_MAX) + 1);
+        assert_eq!(seconds(), 3_600 + 1_000 + BACKUP_STALL_MAX.as_secs() + 1);
     }
 }
