@@ -20,6 +20,8 @@ use crate::net::owner::{owner, with_subject};
 
 /// Number of locks per read when scanning.
 const SCAN_PAGE_SIZE: u32 = 1_000;
+/// Maximum number of attempts of an update whose lock is renamed by other updates.
+const UPDATE_ATTEMPTS_MAX: usize = 8;
 
 /// Performs the lock operation of one request to the Tracker-compatible API, using the key-value
 /// interface of the lock service.
@@ -89,33 +91,51 @@ impl TrackerLocks<'_> {
         id: &str,
         fields: &LockFields,
     ) -> Result<LockDocument, TrackerError> {
-        let Self { service, request, .. } = self;
-        let Some((name, document)) = self.find(id).await? else {
-            return Err(no_lock_to_update(id));
-        };
-        // `change` must be given both lock names in advance, so the new one is derived here.
-        let new_name = document.updated(fields).lock()?;
+        for _ in 0..UPDATE_ATTEMPTS_MAX {
+            let Some((name, document)) = self.find(id).await? else {
+                return Err(no_lock_to_update(id));
+            };
+            let new_name = document.updated(fields).lock()?;
+            if let Some(before) = self.try_update(id, fields, &name, &new_name).await? {
+                return Ok(before);
+            }
+        }
+        let message = "other requests keep renaming this lock; retry the update";
+        Err(TrackerError::new(Code::UNAVAILABLE, message))
+    }
 
+    /// Performs an update whose lock names are known in advance, as a transaction requires. Returns
+    /// `None`, and changes nothing, if a concurrent request has invalidated either name.
+    async fn try_update(
+        &self,
+        id: &str,
+        fields: &LockFields,
+        name: &LockName,
+        new_name: &LockName,
+    ) -> Result<Option<LockDocument>, TrackerError> {
+        let Self { service, request, .. } = self;
         let result = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {
-            // The lock may have changed since it was found, so use its current document.
-            let before = holder_with_id(keys, &name, id).ok_or_else(|| no_lock_to_update(id))?;
+            let Some(before) = holder_with_id(keys, name, id) else { return Ok(None) };
             let after = before.updated(fields);
+            if after.lock()? != *new_name {
+                return Ok(None);
+            }
             let payload = Payload::new(&after.write())?;
 
             // The lock keeps its grant, and with it its fencing token.
             if name == new_name {
                 let write = Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep };
                 changes.insert(name.clone(), write);
-                return Ok(before);
+                return Ok(Some(before));
             }
 
             // The name derives from the fields, so the document moves to another lock.
-            if let Some(holder) = holder(keys, &new_name) {
+            if let Some(holder) = holder(keys, new_name) {
                 return Err(TrackerError::already_locked(holder));
             }
             changes.insert(name.clone(), Mutation::Release);
             changes.insert(new_name.clone(), self.put(&after, payload));
-            Ok(before)
+            Ok(Some(before))
         });
         result.await
     }

@@ -1,11 +1,14 @@
 //! Tests with the requests that Tracker's documentation, web UI and scripts use, against an
 //! in-memory single-node cluster.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::request::RequestContext;
-use oarlock_service::single_node;
+use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 
 use super::*;
@@ -14,7 +17,11 @@ use crate::net::http::HttpProtocol as _;
 struct Node(Tracker);
 
 fn node() -> Node {
-    Node(Tracker::new(single_node::service(), || 1_800_000_000_000))
+    node_on(&SingleNode::new())
+}
+
+fn node_on(solo: &Arc<SingleNode>) -> Node {
+    Node(Tracker::new(single_node::serve(solo), || 1_800_000_000_000))
 }
 
 impl Node {
@@ -117,6 +124,29 @@ async fn update_changes_given_fields_and_can_move_lock() {
     let (status, unknown) = node.send("PUT", "/lock/none", "{}").await;
     let message = "no lock found in tracker for id none";
     assert_eq!((status, &unknown["message"]), (500, &json!(message)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_updates_store_lock_under_name_of_all_their_fields() {
+    // Without a service, the first update leaves the name as it is.
+    for first in [r#"{"environment":"prod"}"#, r#"{"service":"old","environment":"prod"}"#] {
+        let solo = SingleNode::new();
+        let node = node_on(&solo);
+        let created = node.create(&json!({})).await.1;
+        let path = format!("/lock/{}", created["id"].as_str().expect("`id` is a string"));
+
+        solo.delay_commits(Duration::from_millis(100));
+        let ((first_status, _), (second_status, _)) = tokio::join!(
+            biased;
+            node.send("PUT", &path, first),
+            node.send("PUT", &path, r#"{"service":"api"}"#)
+        );
+        assert_eq!((first_status, second_status), (200, 200), "{first}");
+
+        let (status, rejected) =
+            node.create(&json!({ "service": "api", "environment": "prod" })).await;
+        assert_eq!((status, &rejected["existingLock"]["id"]), (500, &created["id"]), "{first}");
+    }
 }
 
 #[tokio::test]
