@@ -20,6 +20,7 @@
 //! Clients distinguish them by the message, so the strings in `error` and `locks` are part of the
 //! protocol.
 
+mod cancellation;
 mod document;
 mod error;
 mod grpc;

@@ -14,6 +14,7 @@ use oarlock_service::Service;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
+use super::cancellation::CancelledRequests;
 use super::document::{LockDocument, LockFields, page_of};
 use super::error::{Code, TrackerError};
 use super::locks::TrackerLocks;
@@ -32,6 +33,7 @@ const REFLECTION_V1ALPHA: &str = "/grpc.reflection.v1alpha.ServerReflection";
 pub struct Tracker {
     service: Arc<Service>,
     wall_ms: fn() -> u64,
+    cancelled_unlocks: CancelledRequests,
 }
 
 /// The operation of the Tracker-compatible REST lock API that a request's method and path select.
@@ -90,7 +92,7 @@ struct ErrorResponse<'a> {
 impl Tracker {
     /// `wall_ms` returns milliseconds since the Unix epoch, for the creation time of locks.
     pub fn new(service: Arc<Service>, wall_ms: fn() -> u64) -> Self {
-        Self { service, wall_ms }
+        Self { service, wall_ms, cancelled_unlocks: CancelledRequests::new() }
     }
 
     /// Serves one request of the Tracker-compatible REST API. `auth` is the result of checking its
@@ -136,13 +138,20 @@ impl Tracker {
     async fn call(
         &self,
         auth: AuthResult,
-        method: &str,
+        method: String,
         body: Body,
     ) -> Result<Message, TrackerError> {
         let request = auth?;
-        let locks =
-            TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
-        grpc::call(&locks, method, &http::read(body, BodyLimits::SMALL).await?).await
+        let body = http::read(body, BodyLimits::SMALL).await?;
+        let is_unlock = method == "UnLock";
+
+        let service = Arc::clone(&self.service);
+        let wall_ms = (self.wall_ms)();
+        let call = async move {
+            let locks = TrackerLocks { service: &service, request: &request, wall_ms };
+            grpc::call(&locks, &method, &body).await
+        };
+        if is_unlock { self.cancelled_unlocks.complete(Box::pin(call)).await } else { call.await }
     }
 }
 
@@ -166,7 +175,7 @@ impl HttpProtocol for Tracker {
             let path = http.uri().path();
             if let Some(method) = path.strip_prefix(GRPC_LOCK_SERVICE) {
                 let method = method.trim_start_matches('/').to_owned();
-                return grpc::unary_response(self.call(auth, &method, http.into_body()).await);
+                return grpc::unary_response(self.call(auth, method, http.into_body()).await);
             }
             // The remaining prefixes, apart from that of the REST API, are for reflection.
             if !path.starts_with(PREFIX) {

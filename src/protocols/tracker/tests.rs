@@ -7,9 +7,11 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
+use oarlock_service::replicator::Leadership;
 use oarlock_service::request::RequestContext;
 use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::net::http::HttpProtocol as _;
@@ -193,4 +195,26 @@ async fn grpc_and_rest_share_the_same_locks() {
     assert_eq!(call("ListLocks", &[]).await.1.last(), Some(&1), "the total is 1");
     assert_eq!(call("GetLock", &[0x0a, 9]).await.0, "3", "half a message");
     assert_eq!(call("Steal", &[]).await.0, "12");
+}
+
+#[tokio::test(start_paused = true)]
+async fn grpc_unlock_completes_after_its_stream_is_cancelled() {
+    let solo = SingleNode::new();
+    let node = node_on(&solo);
+    let fields = json!({ "service": "api" });
+    let created = node.create(&fields).await.1;
+    let id = created["id"].as_str().expect("`id` is a string");
+    let length = u8::try_from(id.len()).expect("the number fits");
+    let body = [&[0, 0, 0, 0, length + 2, 0x0a, length], id.as_bytes()].concat();
+    let request = HttpRequest::post("/tracker.lock.v1alpha1.LockService/UnLock");
+    let request = request.body(Body::from(body)).expect("the request is valid");
+
+    // The client gives up during an election, and hyper drops the request's future.
+    solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let unlocking = node.0.handle(Ok(RequestContext::default()), request);
+    timeout(Duration::from_secs(1), unlocking).await.expect_err("there is no leader");
+    solo.set_leadership(Leadership { leader_id: Some(1), term: 2, serving_here: true });
+    sleep(Duration::from_secs(1)).await;
+
+    assert_eq!(node.create(&fields).await.0, 200);
 }
