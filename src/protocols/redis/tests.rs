@@ -318,3 +318,36 @@ async fn node_uses_its_own_clock_only_if_it_knows_that_its_cluster_is_old() {
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     assert!(client.call(&["time"]).await.starts_with("-LOADING"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn free_lock_that_stores_value_is_no_key() {
+    use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode, Operation};
+    use oarlock_core::ids::{LockName, Metadata, Owner, Value};
+    use oarlock_core::time::{Grace, LockDelay, Wait};
+
+    let node = node();
+    let mut client = node.connect();
+    let name = LockName::new("redis/0/job").expect("the name is valid");
+    let lease_id = node.service.mint_lease_id();
+    let claim =
+        Claim { lease_id, name: name.clone(), mode: Mode::Exclusive, lock_delay: LockDelay::NONE };
+    let acquire = Acquire {
+        claims: Claims::One(claim),
+        owner: Owner::new("me").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Forever,
+        wait: Wait::NONE,
+        grace: Grace::NONE,
+        request_id: None,
+        metadata: Metadata::default(),
+        extras: None,
+    };
+    let value = Some(Value::new("v1").expect("the value is valid"));
+    let set_value = Operation::SetValue { name, lease_id, value };
+    node.solo.apply(acquire.into()).expect("the entry is applied");
+    node.solo.apply(set_value.into()).expect("the entry is applied");
+    client.assert_replies("exists job\r\nkeys *\r\n", ":1\r\n*1\r\n$3\r\njob\r\n").await;
+
+    node.solo.apply(Operation::Release { lease_id }.into()).expect("the entry is applied");
+    client.assert_replies("exists job\r\nkeys *\r\n", ":0\r\n*0\r\n").await;
+    client.assert_replies("scan 0\r\ndbsize\r\n", "*2\r\n$1\r\n0\r\n*0\r\n:0\r\n").await;
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use oarlock_core::command::Txn;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
-use oarlock_core::query::KeyView;
+use oarlock_core::query::{KeyView, LockView};
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed::{self, TypedQuery};
@@ -54,7 +54,7 @@ pub(crate) async fn handle(session: &Session, request: &[Bytes]) -> Option<Comma
 /// and SCAN.
 struct Page {
     names: Vec<LockName>,
-    /// Number of locks examined, including those that the type filter removed.
+    /// Number of locks examined, including those that are free or of another type.
     examined: usize,
     /// The name after which the next page starts, or `None` on the last page.
     next: Option<LockName>,
@@ -71,12 +71,12 @@ async fn page(
     let prefix = prefix.to_owned();
     let after = after.map(|name| name.as_str().to_owned());
 
-    // Only the type filter needs the payloads. A free lock is listed only if it still stores
-    // something, such as a value. It has no type, so the filter removes it.
+    // Only the type filter needs the payloads.
     let Some(type_filter) = type_filter else {
         let page = read_page(session, typed::locks(prefix, after, PAGE_KEYS)).await?;
-        let names: Vec<LockName> = page.locks.into_iter().map(|lock| lock.name).collect();
-        return Ok(Page { examined: names.len(), names, next: page.next });
+        let examined = page.locks.len();
+        let names = page.locks.into_iter().filter(is_key).map(|lock| lock.name).collect();
+        return Ok(Page { names, examined, next: page.next });
     };
 
     let page = read_page(session, typed::key_page(prefix, after, PAGE_KEYS)).await?;
@@ -94,6 +94,11 @@ async fn page(
         }
     }
     Ok(Page { names, examined, next: page.next })
+}
+
+/// Whether a listed lock is a key. A free lock is listed if it stores something, such as a value.
+fn is_key(lock: &LockView) -> bool {
+    lock.holder_count > 0 || lock.queue_length > 0 || lock.closed_until.is_some()
 }
 
 /// Reads one page from the leader. An identity reads one page at a time, because the leader serves
@@ -290,7 +295,7 @@ async fn size(session: &Session) -> CommandResult {
     let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
-        count += page.examined;
+        count += page.names.len();
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok(Reply::count(count)),
