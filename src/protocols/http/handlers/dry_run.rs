@@ -20,9 +20,14 @@ use crate::net::http::encode;
 pub(crate) async fn acquire(app: &App, lock: LockName, body: &[u8]) -> Result<Vec<u8>, ApiError> {
     let params: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
     let once = params.terms.once;
+    let is_plain = params.terms == wire::Terms::default();
     // `None` is the idempotency key. `finish` applies `once`, as it does for a real acquire.
     let acquire = command::one_with_extras(app, lock.clone(), params, None).await?;
-    let acquire = command::finish(app, acquire, once)?;
+    let mut acquire = command::finish(app, acquire, once)?;
+    // As in the real request, because even empty extras need a higher feature level.
+    if is_plain {
+        acquire.extras = None;
+    }
     let dry_run = app.service.dry_run(&app.request, &lock, &acquire).await?;
 
     let mut described = Vec::new();

@@ -57,3 +57,25 @@ async fn renewal_response_reports_waiters() {
         assert_eq!(renewed["lock"], "web");
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn dry_run_needs_the_feature_level_of_the_real_request() {
+    let build = r#"{"owner":"ci","ttl_ms":60000,"build":12}"#;
+    let long_min_hold = r#"{"owner":"ci","ttl_ms":60000,"min_hold_ms":172800000}"#;
+    for (level, body, is_supported) in
+        [(4, CI, true), (4, build, false), (5, build, true), (5, long_min_hold, false)]
+    {
+        let node = Node::new();
+        node.solo.pin_level(level);
+        node.acquire("/v1/locks/other").await;
+
+        for path in ["/v1/locks/web?dry_run=true", "/v1/locks/web"] {
+            let response = node.post(path, body).await;
+            if is_supported {
+                response.ok();
+            } else {
+                response.expect_error(503, "not-upgraded");
+            }
+        }
+    }
+}

@@ -15,7 +15,7 @@ use crate::Service;
 use crate::access::caller::Caller;
 use crate::identity::auth::permission::{Action, Scope};
 use crate::request::RequestContext;
-use crate::rpc::command_info::CommandInfo;
+use crate::rpc::command_info::{CommandInfo, checked_level};
 use crate::rpc::error::ServiceError;
 use crate::rpc::typed;
 
@@ -65,12 +65,7 @@ impl Service {
             // same error as the real request.
             self.send(context, typed::holder(holder.id.clone())).await?;
         }
-        // That read checks only the feature level of named holders. The options of a named holder,
-        // or a pipeline name, may need a higher one. The level of other requests is not checked. A
-        // dry run is always built as an acquire with options, so `command.level()` can be higher
-        // than the level of the real request.
-        let checks_level = acquire.holder().is_some() || acquire.pipeline().is_some();
-        if is_permitted && checks_level && self.is_below_level(command.level()) {
+        if is_permitted && checked_level(&command).is_some_and(|level| self.is_below_level(level)) {
             return Err(ServiceError::NotUpgraded);
         }
 
