@@ -22,13 +22,13 @@ pub struct RequestContext {
     deadline: Duration,
     cancellation: Option<Cancellation>,
     /// Set during a series of calls. Becomes true when one of them misses its deadline.
-    is_overdue: Option<AtomicBool>,
+    has_missed_deadline: Option<AtomicBool>,
 }
 
 impl RequestContext {
     /// Creates a context with the default deadline and no cancellation.
     pub fn new(caller: Caller) -> Self {
-        Self { caller, deadline: REQUEST_DEADLINE, cancellation: None, is_overdue: None }
+        Self { caller, deadline: REQUEST_DEADLINE, cancellation: None, has_missed_deadline: None }
     }
 
     /// Sets the time limit of each call.
@@ -53,7 +53,7 @@ impl RequestContext {
     /// its deadline, later calls fail immediately, because the client would not wait for each of
     /// them to time out. Only the writes that continue after a disconnect are still sent.
     pub fn begin_series(&mut self) {
-        self.is_overdue = Some(AtomicBool::new(false));
+        self.has_missed_deadline = Some(AtomicBool::new(false));
     }
 
     /// Returns the time limit of each call, excluding any wait in a lock's queue.
@@ -75,14 +75,14 @@ impl RequestContext {
         self.cancellation.as_ref()
     }
 
-    pub(crate) fn mark_overdue(&self) {
-        if let Some(is_overdue) = &self.is_overdue {
-            is_overdue.store(true, Ordering::Relaxed);
+    pub(crate) fn record_missed_deadline(&self) {
+        if let Some(has_missed_deadline) = &self.has_missed_deadline {
+            has_missed_deadline.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.is_overdue.as_ref().is_some_and(|is_overdue| is_overdue.load(Ordering::Relaxed))
+    pub(crate) fn has_missed_deadline(&self) -> bool {
+        self.has_missed_deadline.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 }
 

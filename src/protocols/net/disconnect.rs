@@ -187,7 +187,7 @@ impl Client {
 
     /// Treats the EOF that has just been read as a disconnect, if a complete request has waited for
     /// too long. Only the protocol knows since when that is.
-    pub(crate) fn cancel_if_overdue(&self, waits_since: Option<Instant>) {
+    pub(crate) fn cancel_after_long_wait(&self, waits_since: Option<Instant>) {
         if waits_since.is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WAIT_MAX) {
             self.cancel();
         }

@@ -177,7 +177,7 @@ impl TimeoutStream {
                 // EOF right after data looks like a half-close, whose client still reads the
                 // response. If a request has been pending for `HALF_CLOSE_WAIT_MAX` (measured from
                 // `waits_since`), the client has given up instead, so cancel its requests.
-                self.client().cancel_if_overdue(self.waits_since);
+                self.client().cancel_after_long_wait(self.waits_since);
             }
         }
 

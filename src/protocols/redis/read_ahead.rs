@@ -50,8 +50,8 @@ impl InputBuffer {
 ///
 /// The stream takes an EOF right after data for a half-close, after which the client still reads
 /// its replies. But threads that share a connection keep sending until one of them times out and
-/// closes it. An EOF therefore also cancels the running batch if the batch is overdue, which means
-/// that its commands have waited for `HALF_CLOSE_WAIT_MAX`.
+/// closes it. An EOF therefore also cancels the running batch if its commands have waited for
+/// `HALF_CLOSE_WAIT_MAX`.
 pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuffer) -> Infallible {
     // The end of the input is judged only once, when it arrives.
     if stream.client().is_eof() {
@@ -80,7 +80,7 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
     .await;
 
     // The input has ended.
-    stream.client().cancel_if_overdue(input.batch_waits_since);
+    stream.client().cancel_after_long_wait(input.batch_waits_since);
     std::future::pending().await
 }
 

@@ -402,7 +402,7 @@ impl Service {
         // timed out, the client no longer waits for the others. Only a write with the policy
         // `Continue`, such as a release by id, is still sent. Reads have that policy too, so they
         // need a separate test.
-        let is_too_late = context.is_overdue()
+        let is_too_late = context.has_missed_deadline()
             && (matches!(request, RpcRequest::Read(_))
                 || request.disconnect_policy() != DisconnectPolicy::Continue);
         let mut pending = PendingRequest {
@@ -447,7 +447,7 @@ impl Service {
                 .map_err(|_| DEADLINE_EXCEEDED)
         };
         let result = completed.unwrap_or_else(|reason| {
-            context.mark_overdue();
+            context.record_missed_deadline();
             // If this node is not ready, as after the loss of its quorum, that is the cause.
             Err(pending.error_without_response(self.readiness().err().unwrap_or(reason)))
         });
