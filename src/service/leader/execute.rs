@@ -149,7 +149,7 @@ impl LeaderService {
                     // Only this request has timed out, and the lease stays queued. Dropping the
                     // waiter detaches the lease unless another request waits for it here.
                     drop(waiter);
-                    return Ok(self.response(ResponseBody::Outcome(lease_gone(*ended))));
+                    return Ok(self.reject(lease_gone(*ended)));
                 }
                 // The lease is detached, or the event lacks part of the result, so the next round
                 // attaches.

@@ -11,6 +11,8 @@ use super::permissions::{enable_auth, new_credential};
 use super::queued_failures::ScriptedLeader;
 use super::*;
 use crate::request::Cancellation;
+use crate::telemetry::labels;
+use crate::telemetry::observer::Observer;
 
 pub(super) const KEPT: LeaseKind =
     LeaseKind::Persistent { ttl: NewHolderTtl::Never, is_background: false };
@@ -183,4 +185,34 @@ async fn transaction_of_holder_waits_for_parked_latches() {
     settle().await;
     assert!(!proposal.is_finished(), "the latch is parked for the first client");
     proposal.await.expect("the task succeeds").expect("an outcome after the latch has timed out");
+}
+
+#[derive(Default)]
+struct OutcomeLabels(Mutex<Vec<&'static str>>);
+
+impl Observer for OutcomeLabels {
+    fn outcome(&self, outcome: &Outcome) {
+        self.0.lock().expect("no test has panicked").push(labels::outcome(outcome));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_timeout_is_counted_although_the_holder_stays_queued() {
+    let node = SingleNode::new();
+    let observer = Arc::new(OutcomeLabels::default());
+    let service = Service::new(node.clone(), observer.clone(), counting_ids(), Options::default());
+    let waiting_as = |lease_id, wait_ms| {
+        let RpcRequest::Propose(mut command) = acquire_as(lease_id, KEPT) else { unreachable!() };
+        let Operation::Acquire(request) = &mut command.operation else { unreachable!() };
+        request.wait = Wait::new(wait_ms).expect("the wait is valid");
+        command
+    };
+    service.call(acquire(100, 0, None), REQUEST_DEADLINE).await.expect("the lock is granted");
+    node.apply(waiting_as(101, 60_000)).expect("the entry is applied");
+
+    let impatient = RpcRequest::Propose(waiting_as(102, 1_000));
+    service.call(impatient, REQUEST_DEADLINE).await.expect("a response");
+
+    let counted = observer.0.lock().expect("no test has panicked").clone();
+    assert_eq!(counted.last(), Some(&"wait-timeout"), "{counted:?}");
 }
