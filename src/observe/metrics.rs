@@ -153,7 +153,7 @@ const GAUGES: [GaugeSpec; 21] = [
     ("peer_conflicts", "Members for which this node rejected a process with copied data in the last minute", |node| node.status.conflicting.len() as u64),
     ("commit_stalled", "1 if this node could not commit as leader in the last five minutes", |node| node.status.stalled_recently.into()),
     ("freezes_missing", "Scheduled freezes that are due but not active", |node| node.freezes_missing as u64),
-    ("staleness_ms", "Upper bound on the staleness of this node's state, in milliseconds; 2^64-1 if unknown", |node| node.staleness.map_or(u64::MAX, ms)),
+    ("staleness_ms", "Estimated staleness of this node's state, in milliseconds; 2^64-1 if unknown", |node| node.staleness.map_or(u64::MAX, ms)),
 ];
 
 /// A histogram for latencies from 100 µs to 26 s.

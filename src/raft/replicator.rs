@@ -399,7 +399,7 @@ impl RaftReplicator {
         self.machine.with_position(|_, position| index_of(position.last_log_id))
     }
 
-    /// Returns an upper bound of the age of a follower's state, based on the latest beacon whose
+    /// Returns the estimated age of a follower's state, based on the latest beacon whose
     /// applied index this node has reached. Returns `None` if it has reached no beacon yet.
     fn beacon_age(&self) -> Option<Duration> {
         let applied_index = self.applied_index();

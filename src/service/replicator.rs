@@ -330,7 +330,7 @@ pub trait Replicator: Send + Sync + 'static {
         true
     }
 
-    /// Returns an upper bound on the age of the local state, or `None` if it is unknown.
+    /// Returns the estimated age of the local state, or `None` if it is unknown.
     fn staleness(&self) -> Option<Duration>;
 }
 

@@ -104,7 +104,7 @@ pub struct Freezes {
     /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
-    /// Maximum age of a stale response.
+    /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }

@@ -83,7 +83,7 @@ struct Listing {
     locks: Vec<ListedLock>,
     /// Pass as `?cursor=` for the next page; `None` on the last.
     cursor: Option<String>,
-    /// Maximum age of a stale response.
+    /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     staleness_ms: Option<Staleness>,
     /// The visible name prefixes; empty if the caller may see all requested locks.

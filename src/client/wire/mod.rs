@@ -278,7 +278,7 @@ pub struct Aged<T> {
     /// The response body.
     #[serde(flatten)]
     pub body: T,
-    /// Maximum age of a stale response.
+    /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
@@ -385,7 +385,7 @@ pub struct Lock {
     /// The value that the lock carries; not in listings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// Maximum age of a stale response.
+    /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
@@ -435,15 +435,15 @@ pub struct Locks {
     pub locks: Vec<Lock>,
     /// Pass as `?cursor=` for the next page; `None` on the last.
     pub cursor: Option<String>,
-    /// Maximum age of a stale response.
+    /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
 
-/// Maximum age of a stale response: a number of milliseconds, or `"unknown"`.
+/// Estimated age of a stale response: a number of milliseconds, or `"unknown"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Staleness {
-    /// At most this many milliseconds.
+    /// About this many milliseconds.
     Ms(u64),
     /// The node has had no contact with a leader.
     Unknown,

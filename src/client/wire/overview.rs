@@ -27,7 +27,7 @@ pub struct Overview {
     /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
-    /// Maximum age of the node's state.
+    /// Estimated age of the node's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }

@@ -42,7 +42,7 @@ impl JsonSchema for Staleness {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
-            "description": "Maximum age of a stale response.",
+            "description": "Estimated age of a stale response.",
             "oneOf": [{ "type": "integer", "minimum": 0 }, { "const": "unknown" }],
         })
     }

@@ -1,4 +1,4 @@
-//! Bounds the age of a follower's state, for stale reads and readiness.
+//! Estimates the age of a follower's state, for stale reads and readiness.
 //!
 //! At every heartbeat the leader sends a *beacon* with its applied index, its lease time and the
 //! age of its quorum. Once the follower has applied that index, its state is no older than the
@@ -11,6 +11,9 @@
 //!
 //! The first beacon of a term has no earlier beacon as a reference. If this process was paused
 //! shortly before, the beacon is dated to the start of the pause.
+//!
+//! The result is not a certain bound, because a delay that all references share is invisible. That
+//! includes the latency of the link.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,9 +29,8 @@ const BEACONS_PENDING_MAX: usize = 64;
 
 /// Time for which a beacon serves as a reference for later ones.
 ///
-/// The leader closes a connection after three seconds without a response, so no more than that can
-/// be buffered. Lease time stands still while the leader has no quorum, so beacons appear older
-/// than they are for this long after an outage.
+/// Lease time stands still while the leader has no quorum, so beacons appear older than they are
+/// for this long after an outage.
 const REFERENCE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Lease time between two reference beacons, which bounds their number.
@@ -146,11 +148,12 @@ impl StalenessTracker {
         }
 
         // Keep a bounded number of references, spread over the last few seconds. They are evicted
-        // by count and not by age, so that they outlast a pause. `REFERENCE_JITTER` keeps a beacon
-        // that is slightly early from being skipped.
-        let is_reference_due = self.references.back().is_none_or(|(reference_time, _)| {
-            let elapsed = lease_time_between(*reference_time, beacon.lease_time);
-            elapsed + REFERENCE_JITTER >= REFERENCE_SPACING
+        // by count and not by age, so that they outlast a pause. A burst adds only one, because its
+        // delayed beacons would evict those that show the delay of the next burst.
+        let is_reference_due = self.references.back().is_none_or(|(last_time, last_arrived_at)| {
+            let elapsed = lease_time_between(*last_time, beacon.lease_time);
+            let is_in_burst = now.saturating_duration_since(*last_arrived_at) < REFERENCE_JITTER;
+            elapsed + REFERENCE_JITTER >= REFERENCE_SPACING && !is_in_burst
         });
         if is_reference_due {
             self.references.push_back((beacon.lease_time, arrived_at));
@@ -273,6 +276,25 @@ mod tests {
         // The leader reconnects, and its next beacon is fresh.
         tracker.receive_beacon(sent(1, 59_100), at(9_103));
         assert_eq!(age_ms(&mut tracker, at(9_103)), 0);
+    }
+
+    #[test]
+    fn buffered_beacons_of_consecutive_pauses_are_dated_to_their_send_time() {
+        let begin = clock::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        let mut tracker = StalenessTracker::new(HEARTBEAT, begin);
+        for beat in (0..6_000).step_by(100) {
+            tracker.receive_beacon(sent(1, beat), at(beat));
+        }
+
+        // Each pause takes eight seconds, and the next one starts before a fresh beacon is read.
+        for paused_at in [6_000, 14_000, 22_000] {
+            let resumed_at = at(paused_at + 8_000);
+            for beat in (paused_at..paused_at + 3_000).step_by(100) {
+                tracker.receive_beacon(sent(1, beat), resumed_at);
+            }
+            assert_eq!(age_ms(&mut tracker, resumed_at), 5_100, "paused at {paused_at} ms");
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub(crate) struct InspectArgs {
     /// Name of the lock
     #[arg(value_name = "LOCK", value_parser = lock_name)]
     name: String,
-    /// Allow a stale read from any node, which works without a leader, and show its maximum age
+    /// Allow a stale read from any node, which works without a leader, and show its estimated age
     #[arg(long)]
     stale: bool,
 }

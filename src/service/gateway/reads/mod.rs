@@ -90,7 +90,7 @@ pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
 }
 
 impl Service {
-    /// Runs a query on the local state. Also returns an upper bound on the age of that state, or
+    /// Runs a query on the local state. Also returns the estimated age of that state, or
     /// `None` if it is unknown.
     pub async fn read_stale<T>(
         &self,
@@ -106,7 +106,7 @@ impl Service {
         // This only takes the query back out of the request, so the pattern always matches.
         let RpcRequest::Read(query) = &request else { return Err(ServiceError::NoLeader) };
 
-        // Taken before the read, so that it is an upper bound.
+        // Taken before the read, so that the result is no older than this state.
         let age = self.replicator.staleness();
         let mut response = query_local(self.replicator.as_ref(), query).await;
         caller.redact(&mut response);
@@ -230,7 +230,7 @@ impl Service {
         self.replicator.with_machine(Machine::level) >= level
     }
 
-    /// Returns an overview of the locks under a prefix that the caller may see, and the maximum age
+    /// Returns an overview of the locks under a prefix that the caller may see, and the age
     /// of the local state, if known.
     pub async fn overview(
         &self,
@@ -241,7 +241,7 @@ impl Service {
         let prefixes =
             self.visible_prefixes(caller, prefix)?.unwrap_or_else(|| vec![prefix.to_owned()]);
 
-        // Taken before the read, so that it is an upper bound.
+        // Taken before the read, so that the result is no older than this state.
         let age = self.replicator.staleness();
         let work = self.work.start(caller, None)?;
         let mut runs = RunsByLock::new();
@@ -293,7 +293,7 @@ impl Service {
     }
 
     /// Returns the grants that are held or have ended since the cursor `after` of an earlier
-    /// response, and the maximum age of the local state, if known.
+    /// response, and the age of the local state, if known.
     /// The searches count towards the caller's CPU quota. They name no connection (`None`), so
     /// anonymous callers share one queue in the work pool.
     pub async fn recent_grants(
@@ -320,7 +320,7 @@ impl Service {
         let grants_max = RECENT_MAX / search_count;
         let bytes_max = RECENT_BYTES_MAX / search_count;
 
-        // Taken before the read, so that it is an upper bound.
+        // Taken before the read, so that the result is no older than this state.
         let age = self.replicator.staleness();
         let work = self.work.start(caller, None)?;
         let mut merged: Option<RecentGrants> = None;
