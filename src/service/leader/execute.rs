@@ -111,10 +111,10 @@ impl LeaderService {
                 }
             };
 
-            let lease_id = queued.lease_id;
+            let (lease_id, position) = (queued.lease_id, queued.position);
             attach = Some(Command::from(Operation::Attach { lease_id }));
             if let Some(name) = lock {
-                estimate_ms = estimate_ms.or_else(|| self.estimate_local_ms(name, queued.position));
+                estimate_ms = estimate_ms.or_else(|| self.estimate_local_ms(name, position));
             }
 
             let mut waiter = match registered.take() {
@@ -130,9 +130,7 @@ impl LeaderService {
                 }
             };
 
-            // `lock` and the position are only for the trace span.
-            match self.wait(&mut waiter, lock, queued.position, &mut leadership, own_deadline).await
-            {
+            match self.wait(&mut waiter, command, position, &mut leadership, own_deadline).await {
                 WaitEnd::Woken(Wake::Granted(grant)) => {
                     waiter.settle();
                     if let Some(estimate_ms) = estimate_ms {
@@ -307,19 +305,20 @@ impl LeaderService {
     /// quorum detaches all waiters and signals a leadership change, although it still serves. The
     /// result is then `Detached`, and the caller attaches again.
     ///
-    /// `lock` and `position` only describe the wait in its trace span. `lock` is `None` unless the
-    /// command is an acquire of one lock without options.
+    /// `command` and `position` only describe the wait in its trace span.
     async fn wait(
         &self,
         waiter: &mut Waiter<'_>,
-        lock: Option<&LockName>,
+        command: &Command,
         position: u64,
         leadership: &mut watch::Receiver<Leadership>,
         own_deadline: Option<LeaseTime>,
     ) -> WaitEnd {
         let span = span_attributes::step(TraceStep::Wait, &self.leadership);
         span.record(SpanAttribute::Position(position));
-        if let Some(name) = lock {
+        if span.is_open()
+            && let Some(name) = CommandInfo::of(command).only_lock()
+        {
             span.record(SpanAttribute::Lock(name));
         }
 

@@ -411,6 +411,14 @@ impl<'a> CommandInfo<'a> {
         self.grows_state && !self.request_id.is_some_and(is_known)
     }
 
+    /// Returns the lock of a command that names exactly one, unless it is a transaction.
+    pub(crate) fn only_lock(&self) -> Option<&'a LockName> {
+        match self.claims {
+            [claim] => Some(&claim.name),
+            _ => self.lock,
+        }
+    }
+
     /// Returns all locks that the command refers to.
     pub fn locks(&self) -> impl Iterator<Item = &'a LockName> + use<'a> {
         let claimed = self.claims.iter().map(|claim| &claim.name);

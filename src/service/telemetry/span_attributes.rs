@@ -46,7 +46,7 @@ pub(crate) fn of_command(command: &Command, record: impl Fn(SpanAttribute<'_>)) 
     }
 
     // A command such as a release has only a lease id. The name then comes from its outcome.
-    let Some(name) = info.lock else { return false };
+    let Some(name) = info.only_lock() else { return false };
     record(SpanAttribute::Lock(name));
     true
 }

@@ -11,8 +11,9 @@ use super::permissions::{enable_auth, new_credential};
 use super::queued_failures::ScriptedLeader;
 use super::*;
 use crate::request::Cancellation;
-use crate::telemetry::labels;
 use crate::telemetry::observer::Observer;
+use crate::telemetry::traces::SpanAttribute;
+use crate::telemetry::{labels, span_attributes};
 
 pub(super) const KEPT: LeaseKind =
     LeaseKind::Persistent { ttl: NewHolderTtl::Never, is_background: false };
@@ -215,4 +216,15 @@ async fn wait_timeout_is_counted_although_the_holder_stays_queued() {
 
     let counted = observer.0.lock().expect("no test has panicked").clone();
     assert_eq!(counted.last(), Some(&"wait-timeout"), "{counted:?}");
+}
+
+#[test]
+fn span_of_acquire_with_options_names_its_lock() {
+    let locks = Mutex::new(Vec::new());
+    span_attributes::of_call(&acquire_as(101, KEPT), |attribute| {
+        if let SpanAttribute::Lock(lock) = attribute {
+            locks.lock().expect("no test has panicked").push(lock.clone());
+        }
+    });
+    assert_eq!(locks.into_inner().expect("no test has panicked"), [name()]);
 }

@@ -92,7 +92,8 @@ fn trace_covers_forwarded_request_and_contains_no_secret() {
     // A second request waits at the leader until the first lease is released at the follower.
     let waiting = {
         let (address, sampled) = (at_leader.clone(), sampled.clone());
-        let body = format!(r#"{{"owner":"{OWNER}","ttl_ms":60000,"wait_ms":50000}}"#);
+        // An acquire with an option has another form, but its spans must name the lock too.
+        let body = format!(r#"{{"owner":"{OWNER}","ttl_ms":60000,"wait_ms":50000,"build":1}}"#);
         std::thread::spawn(move || {
             send_request(&address, "POST", "/v1/locks/traced/one", &sampled, &body)
         })
@@ -189,7 +190,7 @@ fn check_the_wait(spans: &[Span], leader: u64) {
         let found = spans.into_iter().find(|span| span.parent == request.id);
         found.unwrap_or_else(|| panic!("{name} is below the request")).clone()
     };
-    has(&below("propose"), &[("oarlock.command", "acquire"), ("oarlock.outcome", "queued")]);
+    has(&below("propose"), &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "queued")]);
     let wait = below("wait in queue");
     assert_eq!(wait.kind, 1);
     has(&wait, &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "granted")]);
