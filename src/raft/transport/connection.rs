@@ -25,10 +25,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::clock;
-use crate::transport::frame::{self, FrameReader, FramedStream};
+use crate::transport::frame::{self, FrameReader, FramedStream, SILENCE_MAX};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
-use crate::transport::session::SILENCE_MAX;
 use crate::transport::verification::{ConnectionGuard, displaced};
 use crate::transport::wire::{self, KIND_RESPONSE, Purpose, Request, Response};
 

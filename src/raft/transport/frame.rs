@@ -35,6 +35,9 @@ const STALL_DEADLINE: Duration = Duration::from_secs(10);
 /// Frames are coalesced into one write up to about this size.
 const WRITE_BYTES: usize = 256 * 1024;
 
+/// Idle timeout of a connection that this node has accepted.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(10);
+
 /// A write fails if the peer accepts no bytes for this long.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 

@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use oarlock_service::rpc::error::ServiceError;
@@ -24,7 +23,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::transport::frame::{self, FrameReader, FramedStream};
+use crate::transport::frame::{self, FrameReader, FramedStream, SILENCE_MAX};
 use crate::transport::handlers::Handlers;
 use crate::transport::handshake::{DIVERGED, InboundPeer};
 use crate::transport::heartbeat;
@@ -35,9 +34,6 @@ use crate::transport::verification::displaced;
 use crate::transport::wire::{
     self, JoinReply, KIND_REQUEST, Purpose, Request, Response, misplaced,
 };
-
-/// Idle timeout of a connection that this node has accepted.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of forwarded requests in progress per connection. Most of them wait for a lock.
 const FORWARDED_REQUESTS_MAX: usize = 65_536;

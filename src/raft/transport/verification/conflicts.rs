@@ -10,7 +10,7 @@ use oarlock_storage::mutex::lock;
 use tokio::time::Instant;
 
 use crate::clock;
-use crate::transport::session::SILENCE_MAX;
+use crate::transport::frame::SILENCE_MAX;
 
 /// A conflict ends when its process is accepted, or has not been seen for this long.
 const RETENTION: Duration = Duration::from_mins(1);
