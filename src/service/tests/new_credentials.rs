@@ -163,6 +163,10 @@ async fn follower_that_is_cut_off_lists_credentials_immediately() {
 #[tokio::test(start_paused = true)]
 async fn follower_returns_new_token_as_soon_as_it_has_applied_it() {
     let (pair, admin, _) = follower_with_auth().await;
+    // Both nodes count their ids from 1, and the leader has used the first ones.
+    for _ in 0..100 {
+        pair.local.mint_lease_id();
+    }
     let lag = Duration::from_millis(103);
     let replicating = async {
         sleep(lag).await;
