@@ -50,8 +50,8 @@ fn check_lifetime(lease: &Lease, held: &GrantState) -> Result<(), String> {
     ensure(payload.version > 0, "payload has version 0")?;
 
     // Only a transaction creates a lease with a payload, and gives it no request id. Such a lease
-    // never waits, so it has no deadline by which a disconnected waiter must claim its grant
-    // (`claim_until`). The TTL is stored with the payload, so the lifetime is `Forever`.
+    // never waits, so it has no `claim_until`. The TTL is stored with the payload, so the lifetime
+    // is `Forever`.
     let is_plain = lease.mode == Mode::Exclusive
         && lease.lifetime == LeaseLifetime::Forever
         && lease.request_id.is_none()
@@ -140,8 +140,6 @@ impl Machine {
     /// be in the deadline index, or it would stay forever.
     fn check_lock_extras(&self, name: &LockName, lock: &Lock) -> Result<(), String> {
         let extras = lock.extras();
-        // `closed_until` covers both reasons to grant nothing: a minimum hold time and a
-        // lock-delay.
         if let Some(closed_until) = extras.closed_until {
             let due = DeadlineKind::Lock(name.clone());
             ensure(self.deadlines().contains(closed_until, due), "lock-delay is not indexed")?;
@@ -155,9 +153,6 @@ impl Machine {
             "becomes available before its lock-delay ends",
         )?;
 
-        // `tick` records the last run of a scheduled job, which has ended once its grant is gone or
-        // kept after a failure. It is early if the run started just before the period that it
-        // counts for.
         ensure(extras.tick.is_some() || !extras.is_tick_early, "a missing tick is early")?;
         if let Some(run) = &extras.tick {
             let due = DeadlineKind::Tick(name.clone());
@@ -266,7 +261,6 @@ impl Machine {
             LeaseState::Waiting(waiting) => {
                 let is_queued = lock.queue.get(waiting.ticket) == Some(lease_id);
                 ensure(is_queued, "is waiting but not in the queue")?;
-                // A waiter is attached while its client is presumed connected.
                 let is_indexed = self.table().attached.contains(&lease_id);
                 ensure(is_indexed == lease.is_attached(), "attachment is not indexed")?;
                 self.check_group(lease_id, lease)?;
@@ -393,7 +387,6 @@ impl Machine {
         let is_consistent = self.table().freeze_index == self.rebuilt_freeze_index();
         ensure(is_consistent, "freeze index is inconsistent")?;
 
-        // Grants to waiters are deferred to a later command when a command reaches its work limit.
         let mut deferred = BTreeSet::new();
         for (name, lock) in self.locks().iter() {
             if let Some(since) = lock.extras().deferred_at {
@@ -424,7 +417,6 @@ impl Machine {
             self.sum_over_locks(|lock| lock.queue.len()) == waiting,
             "a waiter is in two queues",
         )?;
-        // An attached lease is a waiter whose client is presumed connected.
         ensure(self.table().attached.len() <= waiting, "an attached lease is not waiting")?;
 
         let waiting_builds =
@@ -440,7 +432,6 @@ impl Machine {
         let shares: usize = self.table().shares.values().map(BTreeSet::len).sum();
         ensure(grants.saturating_add(shares) == held, "count of held leases is wrong")?;
 
-        // A kept lease holds its lock after a failed job, until a client releases it.
         let kept = self.count_leases(Lease::is_kept);
         ensure(self.table().kept.len() == kept, "count of kept leases is wrong")?;
 
@@ -600,7 +591,6 @@ impl Machine {
             RequestEffect::Created(subject) => {
                 ensure(!self.exists(&subject.into()), "its lease or session still exists")?;
             }
-            // The request ids of a named holder's operations share one namespace with lease ids.
             RequestEffect::HolderResult(request_id) => {
                 ensure(!self.is_lease_id(request_id), "its request ID is the ID of a lease")?;
             }

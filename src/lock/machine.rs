@@ -238,8 +238,6 @@ impl Machine {
             if rules.bounds_work() {
                 ctx.grant_budget = GrantBudget::of(command, &self.limits);
             }
-            // The kind of command decides how much overdue work, such as expiries, precedes it:
-            // little for a client's command, and more for an `Advance`.
             self.advance(*at, command, &mut ctx);
             outcomes.push(self.run(command, &mut ctx));
             // A command only records which named holders it has changed. The consequences, such as
@@ -341,8 +339,6 @@ impl Machine {
                 self.resume(*lease_id, attaches, ctx)
             }
             Operation::Detach { lease_id } => Ok(self.detach(*lease_id)),
-            // The client has closed its connection and probably exited, so it gets a shorter grace
-            // period than after `Detach`.
             Operation::DetachClosed { lease_id } => Ok(self.detach_closed(*lease_id)),
             Operation::DetachAll => Ok(self.detach_all(ctx)),
             Operation::Renew { lease_id } => self.renew(*lease_id, ctx),
@@ -366,7 +362,6 @@ impl Machine {
             Operation::ReleaseHolder(release) => self.release_holder_once(release, ctx),
             Operation::Edit(edit) => self.edit(edit, ctx),
             Operation::ReportFailure(report) => self.report_failure(report, ctx),
-            // A kept lease holds its lock after a failed job, until a client releases it.
             Operation::ReleaseKept(release) => self.release_kept(release, ctx),
         }
     }
@@ -408,9 +403,7 @@ impl Machine {
     }
 
     /// Expires what has passed its deadline, in (deadline, id) order, as far as the budget allows.
-    /// Returns whether the work done stayed within the budget, even if more is due. `is_advance`
-    /// selects the budget of an `Advance`, the command that only catches up on expiries and other
-    /// deferred work.
+    /// Returns whether the work done stayed within the budget, even if more is due.
     ///
     /// A lease beyond the budget stays held and can still be renewed. A session expires atomically,
     /// so it is postponed if the remaining budget is too small for its leases.

@@ -75,7 +75,6 @@ pub(super) fn level_of_acquire_values(acquire: &Acquire) -> u16 {
             LeaseKind::Inherited { .. } => LEVEL_OF_HOLDER_RULES,
         });
     }
-    // The newest options, such as the pipeline, are encoded as a tagged list.
     for option in TaggedOption::all_of(&extras.options) {
         level = level.max(option.level());
     }
@@ -200,7 +199,6 @@ pub(super) fn read_list_acquire<'de, R: SeqAccess<'de>>(
     if encoding == CommandEncoding::AcquireOnce {
         extras.job_start = Some(read(reader)?);
     }
-    // This encoding has the fields of `AcquireExtended` and `AcquireOnce`, then further options.
     if encoding == CommandEncoding::AcquireTagged {
         (extras.holder, extras.take_over, extras.any_count, extras.job_start) = read(reader)?;
         read_tagged_options(reader, &mut extras.options)?;
@@ -308,8 +306,8 @@ fn extended_fingerprint(acquire: &Acquire, extras: &AcquireExtras, with_options:
         }
     } else {
         hasher.number(with_options);
-        // A take-over revokes the current holders of the lock. The released hash omits its details,
-        // such as the reason, so a retry may change them.
+        // The released hash omits the details of a take-over, such as the reason, so a retry may
+        // change them.
         hasher.bytes(&[u8::from(take_over.is_some())]);
     }
     hasher.finish()

@@ -57,7 +57,6 @@ impl Serialize for LeaseExtras {
         }
 
         let mut writer = serializer.serialize_tuple(ANY_LENGTH)?;
-        // `link` names the named holder that the lease belongs to.
         if let Some(link) = link {
             let has_next_layer = options.is_some() || has_layer_after_options;
             writer.serialize_element(&(ExtrasLayer::Named, link, has_next_layer))?;
@@ -74,13 +73,11 @@ impl Serialize for LeaseExtras {
                 has_layer_after_options,
             ))?;
         }
-        // A kept lease holds its lock after a failure, until a client releases it.
         if *is_kept {
             writer.serialize_element(&(ExtrasLayer::Kept, has_last_layer))?;
         }
 
-        // No lease has more than one of these. `membership` is its place in a multi-lock request. A
-        // placeholder occupies part of a lock for the rest of a minimum hold.
+        // No lease has more than one of these.
         if let Some(membership) = membership {
             write_membership(&mut writer, membership)?;
         } else if let Some(payload) = payload {
@@ -148,7 +145,7 @@ impl<'de> Visitor<'de> for ExtrasVisitor {
             layer = read(reader)?;
         }
         // A lease with a payload never has options, and is never kept after a failure. The same
-        // holds for a placeholder, which occupies a lock for the rest of a minimum hold time.
+        // holds for a placeholder.
         let is_bare = extras.options.is_none() && !extras.is_kept;
 
         match layer {

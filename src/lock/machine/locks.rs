@@ -69,8 +69,7 @@ impl Machine {
         until: LeaseTime,
         account: Option<AccountId>,
     ) -> bool {
-        // `frozen` recognizes the reserved lock name of a freeze. Freezes have no lock-delay: the
-        // covered locks become available immediately.
+        // Freezes have no lock-delay: the covered locks become available immediately.
         if until <= self.clock || name.frozen().is_some() {
             return false;
         }

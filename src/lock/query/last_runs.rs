@@ -112,9 +112,8 @@ impl Machine {
     /// Scans more ended grants, up to an effort of about `at_most`. Returns the last runs once the
     /// whole history is scanned.
     ///
-    /// A run is a grant whose work is over, so every ended grant of a lock is one. Skipping a grant
-    /// costs 1. A run under the search's prefixes can cost more, because its metadata is read to
-    /// tell success from failure.
+    /// Skipping a grant costs 1. A run under the search's prefixes can cost more, because its
+    /// metadata is read to tell success from failure.
     pub fn search_runs(&self, search: &mut RunSearch, at_most: usize) -> ControlFlow<RunsByLock> {
         let mut effort = 0_usize;
         for (number, filter, chunk) in self.history().back_from(search.end) {

@@ -316,9 +316,6 @@ impl Machine {
                 owner: lease.owner.clone(),
                 remaining_ms: lease.deadline().map(|deadline| deadline.ms_since(now)),
             },
-            // The lock is held without a payload, has waiters, is in a lock-delay or a minimum
-            // hold, or is frozen. The view lists its holders or, if it has none, the owners of its
-            // freezes.
             KeyState::Other(lock) => {
                 KeyView::Other(Box::new(self.obstacles(name, *lock, shown_max)))
             }
@@ -512,11 +509,9 @@ impl Machine {
             waiters,
             queue_length: count(lock.queue.len()),
             last_token: lock.last_token(),
-            // No lock has ever been granted with a higher fencing token.
             token_ceiling: self.token_ceiling(),
             revision,
             now: self.now(),
-            // A lock-delay or a minimum hold time prevents new grants until then.
             closed_until: lock.extras().closed_until,
             value: None,
         }

@@ -31,7 +31,6 @@ impl Machine {
     pub fn obstacles_to(&self, name: &LockName, acquire: &Acquire) -> Vec<Obstacle> {
         let mut obstacles = Vec::new();
 
-        // A scheduled job runs once per tick (scheduled start), even if its lock is available.
         if let Some(start) = acquire.job_start()
             && let Err(rejection) = self.tick_is_new(name, start)
         {

@@ -310,8 +310,6 @@ impl Machine {
     /// Counts a lock whose clients have been read, and keeps its name if it may be on the page.
     fn count_lock(&self, search: &mut OverviewSearch, visit: &mut LockVisit, lock: &Lock) {
         let name = &visit.name.clone();
-        // `unvisited` has the locks from the history, which are visited last unless the scan of the
-        // lock table finds them.
         search.unvisited.remove(name);
         let is_held = !lock.holders.is_empty();
         let overview = &mut search.overview;
@@ -333,8 +331,8 @@ impl Machine {
             overview.longest_waiter = Some((since, name.clone(), waiter));
         }
 
-        // A run is a grant whose work is over. If the search includes runs, `last_run` scans the
-        // metadata of a holder for a failure report, and falls back to the last ended grant.
+        // If the search includes runs, `last_run` scans the metadata of a holder for a failure
+        // report, and falls back to the last ended grant.
         let last_run = self.last_run(search, name, lock);
         if search.params.includes_runs {
             visit.spend(self.failed_holder_cost(name, lock));

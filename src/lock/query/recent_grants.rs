@@ -259,7 +259,6 @@ impl Machine {
             }
             effort = effort.saturating_add(1);
 
-            // Omit the other held grants, to leave space in the result for ended ones.
             if search.result.grants.len() >= HELD_MAX {
                 break;
             }

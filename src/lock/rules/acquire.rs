@@ -91,9 +91,6 @@ impl Machine {
                 Ok(self.grant_immediately(&request.modified(&narrowed), only_lock, ctx))
             }
             Ok(Decision::Queue) => Ok(self.enqueue(request, only_lock, ctx)),
-            // The holders are revoked. `is_open` means that the lock can then be granted
-            // immediately. Otherwise the request waits at the front of the queue, because the old
-            // holders may still be working.
             Ok(Decision::TakeOver { is_open }) => self.take_over(request, only_lock, is_open, ctx),
             // The request's session already holds the lock, so the new lease shares that grant.
             Ok(Decision::Share(holder_id)) => {
@@ -184,7 +181,7 @@ impl Machine {
         mut only_lock: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
-        // The rank is the request's priority class. Older feature levels queue by arrival only.
+        // Older feature levels queue by arrival only.
         let rank = if ctx.rules.ranks_waiters() { Some(self.rank(request)) } else { None };
 
         let mut has_new_limit = false;
@@ -517,12 +514,10 @@ impl Machine {
     ) {
         let lease_id = grant.lease_id;
         let name = grant.name.clone();
-        // The lease has just been granted, so it is missing only after a bug.
         let Some(lease) = self.live_lease(lease_id) else { return };
         let lock_slot = lease.lock;
         let has_build = lease.build().is_some();
 
-        // `is_in_group` means that the grant belongs to a multi-lock request.
         let GrantFlags { is_attached, was_queued, is_in_group } = flags;
         let event = EventKind::Granted { grant, is_attached, was_queued, is_in_group };
         self.emit_for_lock(lock_slot, &name, event, ctx);

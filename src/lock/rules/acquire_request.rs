@@ -77,8 +77,7 @@ impl Acquire {
             return false;
         }
 
-        // The count says how many of its locks an any-of request needs. A count of 1 is stored as
-        // `None`, so the range starts at 2.
+        // A count of 1 is stored as `None`, so the range starts at 2.
         if let Some(any_count) = self.any_count() {
             let is_in_range = (2..=claims.len()).contains(&usize::from(any_count));
             if !self.is_any() || !is_in_range {
@@ -86,7 +85,6 @@ impl Acquire {
             }
         }
 
-        // A take-over revokes the current holders, and applies to exactly one ordinary lock.
         if self.take_over().is_some() && (claims.len() != 1 || self.is_freeze()) {
             return false;
         }

@@ -110,8 +110,6 @@ impl Machine {
 
         let granted = lock.newest_build(options.pipeline.as_ref()).map(|latest| latest.build);
         let waiting = self.newest_superseding_waiter(name, lock, build, options);
-        // An override bypasses all freezes and the build order, because it may be an urgent fix
-        // with any build number.
         if let Some(newest) = granted.max(waiting)
             && newest > build
             && !options.overrides()

@@ -132,13 +132,12 @@ impl Machine {
         };
 
         let claims = request.claims();
-        // No cycle can lead back to a node that blocks nobody.
         if !self.may_be_waited_for(target, claims) {
             return Ok(());
         }
 
         // The search evaluates permits against the current limit, so it does not apply to a request
-        // that changes the limit. Without a slot (`None`), `lock_of` finds the lock by name.
+        // that changes the limit.
         if claims.iter().any(|claim| self.lock_of(claim, None).other_limit(claim.mode).is_some()) {
             return Ok(());
         }
@@ -161,8 +160,6 @@ impl Machine {
             }
         });
 
-        // The search also checks hand-overs, in which a held lease passes to the target. An acquire
-        // transfers no lease.
         let handed_over_lease = None;
         CycleSearch::new(self, target, handed_over_lease).run(edges)
     }
@@ -314,7 +311,6 @@ impl<'a> CycleSearch<'a> {
         for lease_id in self.blocking_leases(edge) {
             let Some(lease) = self.machine.live_lease(lease_id) else { continue };
 
-            // A hand-over is checked before it happens, so its lease counts as the target's.
             let (node, owner) = match self.heir {
                 Some((handed_over, owner)) if handed_over == lease_id => (Some(self.target), owner),
                 Some(_) | None => (self.machine.node_of(lease), &lease.owner),
@@ -353,7 +349,6 @@ impl<'a> CycleSearch<'a> {
         let Some(lock) = machine.locks().at(lock_slot).must_exist() else { return Vec::new() };
 
         // Take one waiter more than the limit allows, to detect that it is exceeded.
-        // A claim without a ticket would join the end of the queue, behind all waiters.
         let ahead: Vec<LeaseId> = lock
             .queue
             .iter()
@@ -379,8 +374,7 @@ impl<'a> CycleSearch<'a> {
         }
 
         // Walk towards the front of the queue. The claim cannot overtake a waiter, so whatever
-        // blocks that waiter blocks the claim too. `behind` collects the modes of the claim and of
-        // the waiters passed so far.
+        // blocks that waiter blocks the claim too.
         let limit = lock.permit_limit().unwrap_or(0);
         let mut behind = QueuedModes { limit, ..QueuedModes::default() };
         behind.add(edge.mode);

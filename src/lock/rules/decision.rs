@@ -57,8 +57,6 @@ impl Machine {
         if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.known_session(session_id)?;
         }
-        // A request with `only_if_held` may only join a grant that its named holder already has. If
-        // it specifies no TTL and the holder has none, it could keep the lock forever.
         if request.only_if_held() {
             self.check_holder_has_locks(request)?;
             self.check_has_expiry(request)?;
@@ -112,8 +110,6 @@ impl Machine {
         if request.is_freeze() {
             self.check_freeze_capacity()?;
         }
-        // A tick is one run of a scheduled job. Older clients request a minimum hold time instead,
-        // and must not repeat a tick that a newer client has run.
         self.check_no_recent_tick(request)?;
 
         // A take-over does not wait for the holders or the queue, so it has its own conditions.
@@ -125,7 +121,6 @@ impl Machine {
         }
 
         // If enough locks of an any-of request are available, the others do not matter.
-        // `available_claims` stops at the number that the request needs.
         if request.is_any() {
             let available = self.available_claims(request, lock_slot);
             if available.len() == request.needed() {
@@ -190,18 +185,15 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        // The anchor is the lease with which the named holder already has the lock. The claim joins
-        // it, or the holder would wait for itself.
+        // The claim joins the anchor, or the holder would wait for itself.
         if self.anchor_for(request, claim).is_some() {
             return self.decide_join(request, claim, lock);
         }
-        // Reject a superseded build, and a different permit limit unless the claim may wait.
         self.check_limit_and_build(request, claim, lock)?;
 
         // A new request must not overtake a waiter, or get a lock that a lock-delay or a minimum
         // hold has closed. One that names another permit limit has to queue to change the limit.
         let is_frozen = self.table().is_frozen(&claim.name, request.options());
-        // `NextWaiter::New` means that the queue is empty, or that freezes block all its waiters.
         let known_unblocked = None;
         let is_available = !is_frozen
             && self.next_waiter(lock, known_unblocked) == NextWaiter::New

@@ -27,8 +27,7 @@ impl Machine {
             return Err(Rejection::LeaseUnknown);
         }
 
-        // The reason is stored in the metadata. `edit.end` keeps or removes the maximum hold time,
-        // or sets it counting from now.
+        // The reason is stored in the metadata.
         let metadata = match &edit.reason {
             Some(reason) => lease
                 .metadata
@@ -88,11 +87,8 @@ impl Machine {
         let old_reason = if was_held { lease.reason().map(String::from) } else { None };
 
         self.rewrite_lease(lease_id, change);
-        // A change is a use of the lease's named holder, if any, and restarts that holder's TTL.
         self.record_holder_use(lease_id);
 
-        // The lease was found above and no step since has ended it, so `live_lease` asserts in
-        // debug builds that it exists.
         let Some(lease) = self.live_lease(lease_id) else { return };
         let has_new_exceptions = lease.except() != old_exceptions;
         // Watchers are notified only if the end or the reason of an existing grant has changed.
@@ -108,8 +104,7 @@ impl Machine {
         self.emit_for_lock(lock_slot, &name, event, ctx);
 
         // A removed exception blocks more locks, so waiters may now skip the multi-lock requests
-        // that need them. An added exception unblocks locks. Given the reserved name of a freeze,
-        // `grant_waiters` re-evaluates the queues of the locks that the freeze covers.
+        // that need them. An added exception unblocks locks.
         if has_new_exceptions && let Some(covered) = name.frozen() {
             self.skip_blocked_requests(covered, ctx);
             self.grant_waiters(&name, ctx);

@@ -55,10 +55,6 @@ impl Machine {
     /// Applies a client's report that its work has failed to one lease: releases the lease, or
     /// keeps it held without expiry if the report asks for that. A rejection concerns only this
     /// lease, and the caller continues with the others of the report.
-    ///
-    /// After `Stopped`, a part of the work may still be running, so the lock-delay applies. After
-    /// `Failed`, the work has ended by itself. `check_may_fail` rejects a lease under which no
-    /// client can have worked, or that cannot be kept as the report asks.
     fn fail_lease(
         &mut self,
         lease_id: LeaseId,
@@ -89,7 +85,6 @@ impl Machine {
             return self.kept_result(lease_id);
         }
 
-        // The history copies the result from the lease's metadata when the lease ends.
         self.record_result(lease_id, report.failure);
         let ended = self.end_request(lease_id, EndReason::Released, Some(&report.reason), ctx);
         ended.map(FailedLease::Released).ok_or(Rejection::LeaseUnknown)

@@ -76,9 +76,9 @@ impl Machine {
     ) -> Vec<(SlotId, LockName)> {
         let mut affected = Vec::new();
 
-        // A freeze is stored as a lock with a reserved name, for which `frozen` returns the lock or
-        // prefix that it covers. The waiters that it has blocked are in the queues there. `thaw`
-        // only has those queues checked again, which is harmless if the freeze still applies.
+        // The waiters that a freeze has blocked are in the queues of the locks that it covers.
+        // `thaw` only has those queues checked again, which is harmless if the freeze still
+        // applies.
         if self.has_freezes()
             && let Some(covered) = name.frozen()
         {
@@ -144,9 +144,8 @@ impl Machine {
         lease_id: LeaseId,
         ctx: &mut ApplyContext,
     ) -> Vec<(SlotId, LockName)> {
-        // A group is the leases of a multi-lock request. Only its first lease has `grace_until`,
-        // the time by which a disconnected client must return. The grants end unless the client
-        // returns in time to receive them.
+        // The grants end unless a disconnected client returns in time to receive them. Only the
+        // first lease of a group has `grace_until`.
         let representative = self.group_member(self.representative(lease_id));
         let grace_until = representative.and_then(|lease| lease.grace_until());
 
@@ -185,16 +184,13 @@ impl Machine {
         is_in_group: bool,
         ctx: &mut ApplyContext,
     ) {
-        // The id may come from the list of a multi-lock request, which the import of a snapshot
-        // does not verify. This lookup accepts any lease, and tolerates a missing one.
         let Some(lease) = self.group_member(lease_id) else { return };
         let is_named = lease.holder().is_some();
         // A background waiter has no connection, and its grant counts as received.
         let is_attached = grace_until.is_none() || lease.is_background();
 
         // The state is built now, because the borrow of `lease` must end before the join below. Its
-        // token is a dummy until it is certain that the waiter needs a new one. The lease ends at
-        // `claim_until` unless its client has received the grant by then.
+        // token is a dummy until it is certain that the waiter needs a new one.
         let held = GrantState {
             claim_until: self.claim_deadline(lease, grace_until, is_in_group, ctx).map(Box::new),
             ..self.new_grant_state(Token::default(), lease.lifetime, lease.options(), ctx)
@@ -210,8 +206,6 @@ impl Machine {
         self.rewrite_lease(lease_id, |lease| {
             lease.state = LeaseState::Held(GrantState { token, ..held });
         });
-        // A grant is a use of the holder's name: it restarts the holder's TTL, and lets its other
-        // waiters join afterwards.
         if is_named {
             self.record_holder_use(lease_id);
         }
@@ -234,8 +228,7 @@ impl Machine {
             return None;
         }
 
-        // `grace_until` is set while the client is disconnected. Older feature levels give it a
-        // second grace period.
+        // Older feature levels give a disconnected client a second grace period.
         if grace_until.is_some() {
             let restarted = self.now().plus_ms(waiter.grace.ms());
             return if ctx.rules.continues_grace() { grace_until } else { Some(restarted) };

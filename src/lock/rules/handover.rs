@@ -55,7 +55,6 @@ impl Machine {
         let mut extras = LeaseExtras::with_options(options);
         if let Some(holder) = &hand_over.holder {
             self.open_holder(&holder.id, holder.ttl, core::slice::from_ref(&claim));
-            // A pinned lease does not expire with its holder's TTL.
             let is_pinned = holder.ttl == NewHolderTtl::Exempt;
             // Only a lease that waits without a connection is in the background.
             let is_background = false;
@@ -72,7 +71,6 @@ impl Machine {
             ..Lease::granted(&claim, &hand_over.owner, held)
         };
 
-        // A group is the leases of a multi-lock request, and a hand-over transfers only one lock.
         let is_in_group = false;
         let grant = self.start_grant(successor_id, successor, is_in_group, ctx);
         // The successor has just been inserted as held, so only a bug can leave it without a grant.

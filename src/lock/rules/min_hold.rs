@@ -95,7 +95,6 @@ impl Machine {
         let extras = LeaseExtras { is_placeholder: true, ..LeaseExtras::default() }.boxed();
         let placeholder = Lease { metadata, extras, ..Lease::granted(&claim, &ended.owner, held) };
 
-        // No other lock is granted atomically with this one.
         let is_in_group = false;
         self.start_grant(lease_id, placeholder, is_in_group, ctx);
         if let Some(account) = account {

@@ -36,7 +36,6 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Vec<(SlotId, LockName)> {
         let needed = self.table().needed_by(next_id);
-        // `ready_of` returns the leases of the group that could be granted now.
         let chosen = if needed == 1 { alloc::vec![next_id] } else { self.ready_of(group) };
         let (granted, spare) = group.split_at(needed.min(group.len()));
 
@@ -47,7 +46,7 @@ impl Machine {
             }
         }
 
-        // End the spare leases. `None` means that their events have no reason text.
+        // End the spare leases.
         let mut affected = Vec::new();
         for &lease_id in spare {
             let Some(lease) = self.group_member(lease_id) else { continue };

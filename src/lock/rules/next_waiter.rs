@@ -32,9 +32,6 @@ pub(crate) enum NextWaiter {
 impl Machine {
     /// Returns who is next in line. `known_unblocked` is a waiter that the caller has already
     /// checked against freezes.
-    ///
-    /// `New` means that no waiter is eligible, so a new request would overtake nobody.
-    /// `Unknown` means that the scan has reached its limit, and nobody may be granted.
     pub(crate) fn next_waiter(&self, lock: &Lock, known_unblocked: Option<LeaseId>) -> NextWaiter {
         let Some(front_id) = lock.queue.front() else { return NextWaiter::New };
         if !self.has_freezes() {
@@ -51,8 +48,7 @@ impl Machine {
         }
 
         // Thousands of waiters may be queued on a frozen lock, so scan only those that can bypass a
-        // freeze. `None` stands for a request without a bypass. A ticket is the key of a waiter in
-        // the queue.
+        // freeze. `None` stands for a request without a bypass.
         if self.table().is_frozen(&front.name, None) {
             let bypassing = lock.extras().bypassing.iter().map(|(_, lease_id)| lease_id);
             return self.first_unblocked(bypassing, known_unblocked);

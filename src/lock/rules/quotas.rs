@@ -226,11 +226,9 @@ impl Machine {
 
         match operation {
             Operation::Acquire(acquire) => {
-                // The account's own closed lock does not count twice when it is requested again.
                 let closed = closed.saturating_sub(self.counted_again(account.id, acquire, rules));
                 let used = usage.leases.saturating_add(closed);
                 let added = acquire.counted_leases(rules);
-                // `exceeded` returns `None` if the leases fit, so `?` accepts the request.
                 exceeded(limit, used, added)?;
 
                 // A pipeline at its quota must still be able to run a command under a lock that it

@@ -61,12 +61,11 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> CommandResult {
         // `decide` has just found that this lease holds the lock, so only a bug causes these
-        // rejections. In debug builds, `live_lease` and `must_exist` panic instead.
+        // rejections.
         let holder = self.live_lease(holder_id).ok_or(Rejection::LeaseUnknown)?;
         let held = holder.held().must_exist().ok_or(Rejection::LeaseWaiting)?;
 
-        // A grant that its client has not received yet is unclaimed, and ends at `claim_until`. The
-        // client now works under the grant, even if it never claims the first lease.
+        // The client now works under the grant, even if it never claims the first lease.
         let was_unclaimed = held.claim_until.is_some();
         let held = GrantState { renewed_at: self.now(), claim_until: None, ..*held };
 

@@ -30,9 +30,9 @@ impl Lease {
 }
 
 impl Machine {
-    /// Extends the deadline of a lease; it is never shortened (P3 in `docs/guarantees.md`). A grant
-    /// is unclaimed until its client has received it, which a renewal confirms. A renewal also
-    /// proves that the client is alive, so it renews the lease's session or named holder too.
+    /// Extends the deadline of a lease; it is never shortened (P3 in `docs/guarantees.md`). A
+    /// renewal also proves that the client is alive, so it renews the lease's session or named
+    /// holder too.
     pub(crate) fn renew(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> CommandResult {
         let lease_slot = self.leases().find(lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
         let lease = self.leases().at(lease_slot).must_exist().ok_or(Rejection::LeaseUnknown)?;
@@ -41,13 +41,11 @@ impl Machine {
         let session_id = lease.session_id();
         let is_named = lease.holder().is_some();
 
-        // A running command can share the grant of its named holder's persistent lease, and then
-        // cannot renew beyond the maximum hold time of that lease.
         let deadline = earlier(lease.own_deadline(self.now()), self.renewal_limit(lease));
         self.extend_lease(lease_slot, lease_id, deadline);
 
-        // The lock stores the build number of its latest deployment, and rejects older builds. A
-        // client that never receives its grant deploys nothing, so the number is stored only now.
+        // A client that never receives its grant deploys nothing, so the build number is stored
+        // only now.
         if was_unclaimed {
             self.record_claimed_build(lease_id, ctx);
         }
@@ -75,9 +73,8 @@ impl Machine {
             };
         };
 
-        // Only a lease of a multi-lock request has a `membership`. If its client has not received
-        // (claimed) the grants yet, it is cancelling the whole request. Older feature levels end
-        // only this lease.
+        // A client that has not claimed the grants of its multi-lock request yet is cancelling the
+        // whole request. Older feature levels end only this lease.
         let cancels_request = lease.membership().is_some()
             && lease.is_unclaimed()
             && ctx.rules.claims_groups_atomically();
@@ -261,8 +258,7 @@ impl Machine {
     ) -> Option<LeaseEnd> {
         let lease = self.leases().get(&lease_id)?;
         let lock_slot = lease.lock;
-        // A group is the leases of a multi-lock request. The test saves two lookups for a lease
-        // without one.
+        // The test saves two lookups for a lease without a group.
         let group = if lease.membership().is_some() { self.waiting_group(lease_id) } else { None };
 
         let Some(group) = group.cloned() else {
@@ -299,8 +295,6 @@ impl Machine {
             self.record_holder_lease_end(holder_link, &lease, end_reason);
         }
 
-        // Several leases of a session or named holder can share one grant. The lock may have to
-        // stay unavailable (closed) for a lock-delay, or for the rest of a minimum hold.
         let grant_continues = self.grant_continues(&lease);
         let placeholder_until =
             self.close_after(lease_id, &lease, end_reason, grant_continues, account, ctx);
@@ -320,8 +314,8 @@ impl Machine {
 
         // Other clients see grants, not leases. For them nothing ends until the last lease does.
         if grant_continues {
-            // A kept lease held the lock after a failure. It has no named holder, through which
-            // `leave_grant` finds the remaining leases.
+            // A kept lease has no named holder, through which `leave_grant` finds the remaining
+            // leases.
             if lease.is_kept() {
                 self.leave_kept_grant(lease_id, &lease, ctx);
             } else {
@@ -381,8 +375,7 @@ impl Machine {
             grant_continues && lease.session_id().is_none() && self.rules().checks_joins();
 
         // The rest of a minimum hold that is not inherited closes the whole lock, unless the lease
-        // had only a share of it. A placeholder, which is a grant without a client, then occupies
-        // that share.
+        // had only a share of it. A placeholder then occupies that share.
         let mut placeholder_until = None;
         let mut min_hold_end = None;
         if let Some(end) = lease.minimum_end(end_reason, ctx.rules)

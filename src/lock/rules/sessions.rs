@@ -102,8 +102,6 @@ impl Machine {
         });
         self.emit(EventKind::SessionEnded { session_id }, ctx);
 
-        // The grant budget bounds the work of one command, so the ended leases count against it:
-        // `ends_per_grant` of them cost as much as one grant.
         ctx.grant_budget.reduce(leases.len() / self.limits().ends_per_grant.max(1));
         // Waiters are granted only now, so that the ending session gets no lock. The slots stay
         // valid throughout the loop, because nothing creates a new lock.

@@ -18,9 +18,6 @@ use crate::types::outcome::{CommandResult, Contention, EndReason, Rejection};
 impl Machine {
     /// Decides whether a take-over is granted immediately, or waits until the previous holders can
     /// no longer be working.
-    ///
-    /// A take-over revokes the holders of a lock. It is granted if the decision has `is_open`, and
-    /// otherwise goes to the front of the queue.
     pub(crate) fn decide_take_over(
         &self,
         request: &Acquire,
@@ -28,8 +25,6 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        // Even a take-over is rejected for a superseded build, or for a different permit limit
-        // unless it may wait.
         self.check_limit_and_build(request, claim, lock)?;
 
         // One command revokes a bounded number of grants. If holders would remain, or a freeze

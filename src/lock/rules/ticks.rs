@@ -48,7 +48,6 @@ impl JobStart {
     /// Returns the tick that this start takes, or `None` if it has already run. The last run started
     /// at `last_ms`, and took `last_tick`.
     ///
-    /// A tick is one due time of a schedule, for which several machines may start the same job.
     /// Periods are aligned to the Unix epoch, as most schedules are.
     fn tick_after(self, last_ms: u64, last_tick: Tick) -> Option<Tick> {
         // A start before the last run comes from a scheduler whose clock is behind.
@@ -95,9 +94,6 @@ impl JobStart {
 
 impl Machine {
     /// Grants the locks to a start whose tick has not run, and records the run.
-    ///
-    /// A tick is one due time of a schedule. Several machines start the job, and only one may run
-    /// it.
     pub(crate) fn acquire_once(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -118,8 +114,6 @@ impl Machine {
             return Ok(outcome);
         }
 
-        // Only the first lock records the run, because different jobs may share the others. Older
-        // feature levels use all. `free_tick` rejects the start if its tick has run.
         let mut ticks = Vec::new();
         for claim in self.job_claims(request) {
             ticks.push((claim, self.free_tick(&claim.name, start)?));
@@ -204,10 +198,8 @@ impl Machine {
         }
 
         for claim in request.claims() {
-            // Without the lock's index in the lock table, `lock_of` finds the lock by name.
             let known_slot = None;
             let lock = self.lock_of(claim, known_slot);
-            // `tick` is the last run of a scheduled job under this lock.
             let Some(run) = &lock.extras().tick else { continue };
 
             // A lock that is held, or closed by a lock-delay or a minimum hold, gets the ordinary
@@ -232,8 +224,8 @@ impl Machine {
         self.check_no_recent_tick(request).is_err_and(|for_tick| for_tick == *rejection)
     }
 
-    /// Records the grant of a claim as the run of its lock's tick, which is one due time of a
-    /// schedule. The record rejects other machines that start the same job for that tick.
+    /// Records the grant of a claim as the run of its lock's tick. The record rejects other
+    /// machines that start the same job for that tick.
     fn start_tick(&mut self, claim: &Claim, start: JobStart, tick: Tick) {
         // A start never waits, so an accepted one holds its locks.
         let Some(lease) = self.live_lease(claim.lease_id) else { return };

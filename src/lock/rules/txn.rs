@@ -145,7 +145,6 @@ impl Machine {
         let link = self.link_for_bound_leases(txn)?;
         let plan = self.plan_ops(txn, ctx.rules)?;
         let grants = plan.iter().filter(|planned| matches!(planned.effect, TxnEffect::Grant(_)));
-        // The event of each grant says whether other locks were granted atomically with it.
         let is_in_group = grants.count() > 1;
 
         // A put on the reserved name of a freeze can grant waiters, which changes the state that
@@ -251,10 +250,8 @@ impl Machine {
             };
         }
 
-        // Collect the freezes over the held locks. The edge of a lock is its own name or longest
-        // prefix in the freeze index, so locks with the same edge have the same freezes. A thousand
-        // freezes may cover one, so each loop examines a bounded number of edges. The locks under
-        // further edges stay blocked.
+        // Collect the freezes over the held locks. A thousand freezes may cover one edge, so each
+        // loop examines a bounded number of edges. The locks under further edges stay blocked.
         let freeze_index = &self.table().freeze_index;
         let mut bypassed: BTreeSet<Token> = BTreeSet::new();
         let mut exempt_edges: BTreeSet<LockName> = BTreeSet::new();
@@ -343,16 +340,14 @@ impl Machine {
         // A put must not overtake a waiter (P8 in `docs/guarantees.md`). Waiters that a freeze
         // blocks do not count, except at older feature levels.
         let is_next = if self.rules().skips_blocked_waiters() {
-            // No waiter has been checked against the freezes yet, so none can skip that check.
             let known_unblocked = None;
-            // `New` means that no waiter is eligible, so a new request would be next.
             self.next_waiter(lock, known_unblocked) == NextWaiter::New
         } else {
             lock.queue.is_empty()
         };
 
-        // `closed_until` is set during a lock-delay or the rest of a minimum hold. The lock reopens
-        // only when the expiry of that deadline clears the field, so the clock is not read here.
+        // The lock reopens only when the expiry of `closed_until` clears the field, so the clock is
+        // not read here.
         let is_free = is_next
             && lock.extras().closed_until.is_none()
             && !self.is_blocked_by_freeze(name, bypassed);
@@ -365,14 +360,11 @@ impl Machine {
             return Err(Rejection::TransactInvalid);
         }
 
-        // Check the preconditions. A key is a lock with a payload. A freeze blocks only new work,
-        // so a client that already holds a key under it bypasses it.
+        // Check the preconditions.
         let bypassed = self.bypassed_by(txn, rules);
         let mut cost = TxnCost::default();
         let mut plan = Vec::with_capacity(txn.ops.len());
         for (op_index, op) in (0..).zip(&txn.ops) {
-            // The state of the operation's lock before the transaction: free, held with a payload,
-            // or unavailable. In the last case, `plan` refuses any mutation.
             let key = self.key_for(op, &bypassed);
             if key.meets(&op.precondition)
                 && let Some(planned) = key.plan(&op.mutation, &mut cost)
@@ -498,7 +490,6 @@ impl KeyState<'_> {
             }
             (Self::Held { attached, .. }, _) => precondition.is_met_by(Some(&attached.payload)),
             (Self::Free, _) => precondition.is_met_by(None),
-            // Version 0 means a grant without a payload.
             (Self::Other(lock), Precondition::Seen { token, version }) => {
                 *version == 0 && lock.is_some_and(|lock| lock.holders.get(*token).is_some())
             }
@@ -512,8 +503,7 @@ impl KeyState<'_> {
         let (lease_id, old_payload) = match self {
             Self::Free => (None, None),
             Self::Held { lease_id, attached, .. } => (Some(*lease_id), Some(&attached.payload)),
-            // The lock is held without a payload, waited for, in a lock-delay or frozen. A
-            // transaction may test that, but not change it.
+            // A transaction may test such a lock, but not change it.
             Self::Other(_) if *mutation == Mutation::Nothing => (None, None),
             Self::Other(_) => return None,
         };

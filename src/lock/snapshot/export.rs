@@ -254,11 +254,8 @@ impl Machine {
             RowKey::HolderDelay(id) => {
                 self.named_holders().get(id)?.delay_until.map(RowValue::LockDelay)
             }
-            // The progress of granting the waiters under a prefix whose freeze has ended.
             RowKey::Thaw(prefix) => self.thaws().by_prefix.get(prefix).cloned().map(RowValue::Thaw),
 
-            // A lock and its optional parts. `Build` is for builds without a pipeline (`None`), and
-            // a tick is a period of a scheduled job.
             RowKey::Lock(name) => self.locks().get(name).map(lock_row),
             RowKey::Value(name) => self.extras_of(name)?.value.clone().map(RowValue::Value),
             RowKey::Build(name) => self.locks().get(name)?.newest_build(None).map(RowValue::Build),
@@ -266,7 +263,6 @@ impl Machine {
                 let lock = self.locks().get(&sequence.name)?;
                 lock.newest_build(sequence.pipeline.as_ref()).map(RowValue::Build)
             }
-            // Exists if the last run took the tick of the period after its start.
             RowKey::EarlyTick(name) => {
                 self.extras_of(name)?.is_tick_early.then_some(RowValue::EarlyTick)
             }
@@ -274,7 +270,6 @@ impl Machine {
             RowKey::PermitLimit(name) => self.extras_of(name)?.new_limit.map(RowValue::PermitLimit),
             RowKey::MinHold(name) => self.extras_of(name)?.minimum_until.map(RowValue::MinHold),
             RowKey::LockDelay(name) => self.extras_of(name)?.delay_until.map(RowValue::LockDelay),
-            // Exists if a command ran out of budget, and left waiters to be granted later.
             RowKey::DeferredGrants(name) => {
                 self.extras_of(name)?.deferred_at.map(RowValue::DeferredGrants)
             }

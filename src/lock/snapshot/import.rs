@@ -173,10 +173,7 @@ impl RowsByKind {
         }
         let mut machine = Machine::with_meta(meta, limits);
 
-        // Locks come first, because most other rows refer to one. The strings start the error for a
-        // missing lock. `builds` has the latest granted build number of each CI pipeline on a lock.
-        // A tick is one run of a scheduled job, and is early if the run started before the tick's
-        // period.
+        // Locks come first, because most other rows refer to one.
         machine.import_locks(self.locks);
         machine.import_parts(self.values, "a value refers", Machine::store_value)?;
         machine.import_builds(self.builds)?;
@@ -186,8 +183,7 @@ impl RowsByKind {
         machine.import_parts(self.ticks, "a row refers", Machine::store_tick)?;
         machine.import_early_ticks(self.early_ticks)?;
 
-        // These rows refer to no others. A thaw is the unfinished granting after a lifted freeze.
-        // The archive has the last grants of each lock that have left the history.
+        // These rows refer to no others.
         for (prefix, thaw) in self.thaws {
             machine.store_thaw(prefix, thaw);
         }
@@ -203,16 +199,14 @@ impl RowsByKind {
             machine.add_session(session_id, session);
         }
         machine.import_holders_and_leases(self.holders, self.leases)?;
-        // A named holder stores the end of the longest lock-delay that it has left on any lock.
         machine.import_holder_delays(self.holder_delays)?;
         if let Some(item) = self.accounts.keys().find(|item| !machine.exists(item)) {
             return Err(invalid(format!("{item:?} counts toward a quota but does not exist")));
         }
         machine.load_accounts(self.accounts.into_iter());
 
-        // `deferred` marks the locks whose waiters a command left ungranted at its work limit. A
-        // mark needs only its lock, but must precede the check for idle locks, because a marked
-        // lock is not idle. Nothing would ever remove an idle one.
+        // A mark in `deferred` needs only its lock, but must precede the check for idle locks,
+        // because a marked lock is not idle. Nothing would ever remove an idle one.
         machine.import_parts(self.deferred, "deferred grants refer", Machine::defer_grants)?;
         if let Some((name, _)) = machine.locks().iter().find(|(_, lock)| lock.is_idle()) {
             return Err(invalid(format!("lock {name} is stored but has no state")));
@@ -398,14 +392,11 @@ impl Machine {
 
         // Index one tombstone at a time, so that each is checked against all earlier ones.
         for number in numbers {
-            // The chunk was just loaded, so only a bug can fail this lookup. `must_exist` detects
-            // such a bug in debug builds.
             let Some(chunk) = self.dedup().log(kind).chunk(number).must_exist().cloned() else {
                 break;
             };
             // An offset fits into 8 bits, because `from_rows` rejects a larger chunk.
             for (tombstone, offset) in chunk.iter().zip(0..=u8::MAX) {
-                // The log `RequestTombstones` has exactly the tombstones with a request id.
                 if tombstone.request_id().is_some() != (kind == LogKind::RequestTombstones) {
                     return Err(wrong_kind(&kind.row_key(number)));
                 }

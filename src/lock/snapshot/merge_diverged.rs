@@ -16,8 +16,7 @@ impl Machine {
     /// expiry is closed for the maximum TTL. Tokens continue above those of both states. Returns
     /// the number of locks closed.
     ///
-    /// A closed lock cannot be acquired, as in a lock-delay. `other` is the state of a member that
-    /// has diverged, whose clients may still be working.
+    /// `other` is the state of a member that has diverged, whose clients may still be working.
     pub fn protect(&mut self, other: &Self) -> u64 {
         self.raise_token_ceiling(other.token_ceiling());
 

@@ -46,10 +46,9 @@ impl Machine {
         self.raise_token_ceiling(ceiling);
         self.forget_node_records();
 
-        // A grant is claimed once its client knows of it. Renewing any other would claim it for a
-        // client that may be gone. If its client claimed it after the backup, only fencing protects
-        // that client, as with every later grant. Renewing a claimed grant emits no event, so the
-        // context needs no wall-clock time.
+        // Renewing an unclaimed grant would claim it for a client that may be gone. If its client
+        // claimed it after the backup, only fencing protects that client, as with every later
+        // grant. Renewing a claimed grant emits no event, so the context needs no wall-clock time.
         let claimed = self.leases().iter().filter(|(_, lease)| lease.is_claimed());
         let lease_ids: Vec<LeaseId> = claimed.map(|(lease_id, _)| lease_id).collect();
         let mut ctx = ApplyContext::new(self.rules(), 0);

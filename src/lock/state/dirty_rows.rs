@@ -155,7 +155,6 @@ impl<K: Ord + Clone> DirtySlots<K> {
             self.first = self.first.saturating_add(1);
             taken.push((mark.key, Some(mark.slot_id)));
         }
-        // Marks are numbered consecutively from `first`, and `numbers` maps each slot to its mark.
         // Restarting at 0 keeps the numbers small.
         if self.live.is_empty() {
             self.first = 0;

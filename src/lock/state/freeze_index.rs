@@ -62,7 +62,6 @@ impl FreezeIndex {
     ) {
         self.len = self.len.saturating_add(1);
 
-        // A freeze that its exceptions cancel covers nothing, and is only counted.
         let Some(exceptions) = effective_exceptions(covered, except) else { return };
         // `covered` comes from the name of a freeze, so it is a valid name itself.
         let Ok(covered) = LockName::new(covered) else { return };

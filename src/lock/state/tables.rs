@@ -104,7 +104,6 @@ impl Tables {
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
 
-        // A claim for permits must specify the same limit as the other claims of its lock.
         let Some(limit) = enforced_limit(lock, lease.mode) else { return false };
 
         let inserted = match &lease.state {
@@ -131,7 +130,6 @@ impl Tables {
             return false;
         }
 
-        // A claim for permits is counted, and the first one sets the lock's permit limit.
         lock.join_pool(lease.mode);
         if lease.request_id.is_some() {
             self.requests.insert(slot_id, |slot_id| request_id_at(&self.leases, slot_id));
@@ -155,7 +153,6 @@ impl Tables {
         match &lease.state {
             LeaseState::Waiting(_) => {
                 self.waiting_count = self.waiting_count.saturating_add(1);
-                // Attached waiters have a connected client. Joint ones need several locks at once.
                 if lease.is_attached() {
                     self.attached.insert(lease_id);
                 }
@@ -165,7 +162,6 @@ impl Tables {
             }
             LeaseState::Held(held) => {
                 lock.record_token(Some(held.token));
-                // A kept lease holds its lock after a failure, until a client releases it.
                 if lease.is_kept() {
                     self.kept.insert((lease.name.clone(), held.token, lease_id));
                 }
@@ -201,13 +197,11 @@ impl Tables {
             && let Some(covered) = lease.name.frozen()
             && let Some(token) = lease.token()
         {
-            // The index also has the names and prefixes that the freeze exempts (`except`).
             self.freeze_index.remove(token, covered, lease.except());
         }
         if let Some(link) = lease.link()
             && let Some(holder) = self.named.get_mut(&link.holder)
         {
-            // A named holder counts its leases by role, such as persistent or command-scoped.
             holder.remove(lease_id, &lease.name, lease.status(), link.role);
         }
 
@@ -238,7 +232,6 @@ impl Tables {
                 }
             }
             LeaseState::Held(held) => {
-                // A kept lease holds its lock after a failed job, until a client releases it.
                 if lease.is_kept() {
                     self.kept.remove(&(lease.name.clone(), held.token, lease_id));
                 }

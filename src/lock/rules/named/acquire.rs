@@ -91,8 +91,6 @@ impl Machine {
         let adapted = self.adapt_to_holder(request)?;
         let request = request.modified(&adapted);
 
-        // A persistent lease outlives its client, and expires with the holder's TTL. A second
-        // request for the same locks updates these leases, and adds none.
         let outcome = match self.existing_persistent_leases(&request) {
             Some(existing) => self.update_persistent_leases(&request, &existing, ctx)?,
             None => self.acquire(&request, ctx)?,
@@ -187,11 +185,9 @@ impl Machine {
             return Ok(claims);
         }
 
-        // A claim has an anchor if it can join a grant of its holder. If the holder has too few of
-        // the locks, all claims stay, so that `decide` can report a missing one.
+        // If the holder has too few of the locks, all claims stay, so that `decide` can report a
+        // missing one.
         let held = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
-        // The remaining claims take the lease ids of the request's first claims, by which the
-        // client identifies its grants.
         let held = with_first_lease_ids(&claims, held);
         Ok(if held.len() < request.needed() { claims } else { held })
     }

@@ -105,8 +105,7 @@ impl Machine {
         })
     }
 
-    /// Returns the anchor for a lease with this role, whatever mode that lease wants. The anchor is
-    /// the held lease of the same named holder whose grant it would join.
+    /// Returns the anchor for a lease with this role, whatever mode that lease wants.
     pub(super) fn own_lease(
         &self,
         id: &HolderId,

@@ -99,9 +99,7 @@ impl Machine {
 
     /// Applies a duplicate to the persistent leases that it repeats.
     ///
-    /// Those are leases that the request's named holder already has or awaits, and that outlive
-    /// their client. A duplicate is a new request for them, whereas a retry has the ids of an
-    /// earlier one.
+    /// A duplicate is a new request for them, whereas a retry has the ids of an earlier one.
     pub(super) fn update_persistent_leases(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -181,7 +179,6 @@ impl Machine {
                     lease.restate(request, rules);
                     lease.set_latest_end(end, now);
                     lease.change_options(|own| {
-                        // `except` lists the locks that a freeze leaves unfrozen.
                         own.except.clone_from(&options.except);
                         own.adopt_build(options, rules);
                     });
@@ -190,9 +187,9 @@ impl Machine {
             // The renewal also marks the grant as received.
             self.renew(lease_id, ctx)?;
 
-            // A build number orders the deployments under a lock. `adopt_build` has copied the
-            // request's number to the lease. Store it on the lock too, which then rejects older
-            // builds. Older feature levels store the lease's number instead, even for a retry.
+            // `adopt_build` has copied the request's build number to the lease. Store it on the
+            // lock too, which then rejects older builds. Older feature levels store the lease's
+            // number instead, even for a retry.
             if !rules.stores_requested_builds() {
                 self.record_build(lease_id, ctx);
             } else if !is_retry {
@@ -224,9 +221,8 @@ impl Machine {
         let now = self.now();
         let rules = self.rules();
 
-        // A waiter is attached while a client is connected to it. The leader attaches this one
-        // next. If the request ends before that, the wait ends after the grace period, which is at
-        // least the default so that it covers a failover. A background waiter needs no connection.
+        // The leader attaches this waiter next. If the request ends before that, the wait ends
+        // after the grace period, which is at least the default so that it covers a failover.
         let is_detached = !request.is_background() && !self.table().attached.contains(&first_id);
         let grace_end = now.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
 
@@ -270,8 +266,6 @@ impl Lease {
     }
 
     /// Copies the deadlines and the options of a duplicate to a waiter.
-    ///
-    /// A duplicate is a later request of the same named holder for the same locks.
     fn restate_wait(
         &mut self,
         request: &Acquire,
@@ -308,8 +302,6 @@ impl Lease {
     }
 
     /// Copies from a duplicate all fields that do not affect the grant decision.
-    ///
-    /// A duplicate is a later request of the same named holder for this lease's lock.
     fn restate(&mut self, request: &Acquire, rules: Rules) {
         self.owner = request.owner.clone();
         self.metadata = self.metadata_after(request);
@@ -334,7 +326,6 @@ impl Lease {
             }
             ttl => ttl == NewHolderTtl::Exempt,
         };
-        // A background request waits without a connection and without a deadline.
         self.set_role(HolderRole::persistent(is_pinned, request.is_background()));
     }
 

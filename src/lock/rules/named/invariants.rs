@@ -86,7 +86,6 @@ impl Machine {
             );
         };
 
-        // `JoinOnly` is the role of a waiter, and becomes `CommandScoped` when it joins a grant.
         ensure(
             lease.role() != Some(HolderRole::JoinOnly),
             "is held without having joined a grant",

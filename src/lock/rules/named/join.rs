@@ -64,8 +64,8 @@ impl Lease {
             if let LeaseState::Held(held) = &mut self.state {
                 held.expires_at = earlier(held.expires_at, Some(end));
             }
-            // Renewals must respect that end too. A persistent anchor's end can be edited, so each
-            // renewal looks it up (`renewal_limit`). Any other becomes this lease's own limit.
+            // Renewals must respect that end too. Unless the anchor is persistent, its end becomes
+            // this lease's own limit.
             if !anchor.is_persistent {
                 self.limit_hold(end);
             }
@@ -120,8 +120,6 @@ impl Machine {
     }
 
     /// Adds the lease of a new claim to the grant of its anchor, which it must be able to join now.
-    ///
-    /// The anchor is the lease with which the request's named holder already has the lock.
     pub(crate) fn join_immediately(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -130,7 +128,6 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         let anchor = self.joined_by(request, claim).must_exist()?;
-        // The new lease inherits the anchor's grant, mode and limits.
         let inheritance = self.inheritance(anchor).must_exist()?;
 
         let state = LeaseState::Held(inheritance.grant.clone());
@@ -154,8 +151,6 @@ impl Machine {
     /// Adds a waiter to the grant of its anchor. Its client claims the lease by an attach, unless
     /// it waits in the background. `grace_until` is set if its request is detached. Returns `false`
     /// if the waiter has no anchor, and so needs a grant of its own.
-    ///
-    /// The anchor is the lease with which the waiter's named holder already has the lock.
     pub(crate) fn join_waiter(
         &mut self,
         lease_id: LeaseId,
@@ -170,9 +165,8 @@ impl Machine {
 
         let now = self.now();
         let is_claimed = lease.is_background();
-        // The lease ends at this time unless its client claims it. A disconnected client has the
-        // rest of its grace period, which older feature levels restart. A connected one gets at
-        // least the default, which is long enough for a failover.
+        // A disconnected client has the rest of its grace period, which older feature levels
+        // restart. A connected one gets at least the default, which is long enough for a failover.
         let claim_until = match grace_until {
             _ if is_claimed => None,
             Some(until) if ctx.rules.continues_grace() => Some(until),
@@ -180,7 +174,6 @@ impl Machine {
         };
         self.edit_lease(lease_id, ctx, |lease| lease.join(&inheritance, now, claim_until));
 
-        // A build number is stored only once its grant is claimed.
         if is_claimed {
             self.record_build(lease_id, ctx);
         }
@@ -332,9 +325,8 @@ impl Machine {
         // The heir is the remaining lease with the lowest id, which represents the grant.
         let Some(heir_id) = self.table().holder(lock, token).must_exist() else { return };
 
-        // A persistent lease outlives its client, and the commands (`oarlock run`) that have joined
-        // its grant are bound by its maximum hold time. Their leases now need their own copy. Older
-        // feature levels do not limit them.
+        // The commands that have joined the grant of a persistent lease are bound by its maximum
+        // hold time. Their leases now need their own copy. Older feature levels do not limit them.
         let was_last_persistent =
             lease.is_persistent() && holder.persistent_at(&lease.name).next().is_none();
         if was_last_persistent

@@ -81,8 +81,6 @@ impl Machine {
                 // A waiter may have left this queue because of a change at another lock.
                 self.grant_waiters(&name, ctx);
             }
-            // The holder needs no TTL if all its remaining persistent leases were requested without
-            // one.
             self.drop_unused_ttl(&id);
 
             // Bound leases, such as a Terraform state lock, end with the holder or its commands.
@@ -169,7 +167,6 @@ impl Machine {
         }
 
         // Ending the leases has taken some of the time that the command has for grants.
-        // `ends_per_grant` ends cost as much as one grant.
         ctx.grant_budget.reduce(ended.len() / self.limits().ends_per_grant.max(1));
         let affected: BTreeSet<&LockName> = ended.iter().map(|end| &end.name).collect();
         for name in affected {
@@ -230,8 +227,6 @@ impl Machine {
         let select_all = |_: LeaseId| true;
         let mut leases = self.leases_to_release(release, select_all);
 
-        // Close the locks under which commands are running, which hold them with command-scoped
-        // leases.
         let mut running_locks = Vec::new();
         for &lease_id in &leases {
             let Some(lease) = self.group_member(lease_id) else { continue };

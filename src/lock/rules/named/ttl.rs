@@ -43,10 +43,8 @@ impl Machine {
         let Some(holder) = self.named_holders().get(id) else { return };
         let old_ttl = holder.row.ttl;
         let new_ttl = match ttl {
-            // `Exempt` requests leases without a TTL, and the holder's other leases keep theirs.
             NewHolderTtl::Keep | NewHolderTtl::Exempt => old_ttl,
             NewHolderTtl::Never => None,
-            // The client has specified no TTL.
             NewHolderTtl::Default => old_ttl.or(Some(HolderTtl::DEFAULT)),
             // A request for one lock must not shorten the lifetime of another.
             NewHolderTtl::AtLeast(ttl) if self.has_other_expiring(holder, claims) => {

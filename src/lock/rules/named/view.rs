@@ -68,7 +68,6 @@ impl Machine {
             latest_end: lease.latest_end(),
             min_hold_ms: min_hold.map_or(0, MinHold::ms),
             lock_delay_ms: lease.lock_delay.ms(),
-            // A persistent lease belongs to a named holder, and outlives its client.
             is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_persistent(),
         })
     }
@@ -80,11 +79,9 @@ impl Machine {
         let mut entries = Vec::with_capacity(holder.len());
         for lease_id in holder.all() {
             let Some(lease) = self.live_lease(lease_id) else { continue };
-            // Each lease of a holder has a role, which says what keeps the lease alive.
             let Some(role) = lease.role().must_exist() else { continue };
             // The holder's TTL applies only to the role `Persistent`, whose lease outlives its
-            // client and lasts while the holder is in use. The other roles have their own TTL, are
-            // exempt from expiry, or end with the holder's other leases.
+            // client and lasts while the holder is in use.
             let ttl_ms = match lease.lifetime {
                 LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
                 LeaseLifetime::Forever | LeaseLifetime::Session(_) => {
@@ -130,9 +127,6 @@ impl Machine {
         };
 
         for lease_id in holder.all() {
-            // A holder lists only existing leases, and each has a role, which says how the lease is
-            // tied to the holder (for example, persistent or command-scoped). Only a bug makes
-            // either lookup fail, and debug builds assert both.
             let Some(lease) = self.live_lease(lease_id) else { continue };
             let Some(role) = lease.role().must_exist() else { continue };
             if let Some(grant) = self.grant_of_lease(lease_id, lease) {
