@@ -198,8 +198,6 @@ impl EntryIndex {
             if bytes > bytes_max && !entries.is_empty() {
                 break;
             }
-            // A slot with neither a cached entry nor a location belongs to a lost segment. It is
-            // returned so that reading it fails, because Raft would otherwise skip the entry.
             entries.push(match (&slot.entry, &slot.location) {
                 (Some(entry), _) => StoredEntry::Memory(Arc::clone(entry)),
                 (None, Some(location)) => StoredEntry::Disk(location.clone()),

@@ -167,8 +167,6 @@ pub(super) fn read(
         KIND_TRUNCATE => RecordContent::Change(RecordEffect::TruncateAfter(codec::decode(body)?)),
         KIND_PURGE => RecordContent::Change(RecordEffect::Purge(codec::decode(body)?)),
         KIND_COMMITTED => RecordContent::Change(RecordEffect::Committed(codec::decode(body)?)),
-        // A seal ends a full segment. A witness only carries `durable_upto`, to prove that the
-        // records before it were synced. Neither has a body.
         KIND_SEAL => RecordContent::Seal,
         KIND_WITNESS => RecordContent::Witness,
         kind => return Err(CodecError::Payload(format!("unknown record kind {kind}"))),

@@ -121,8 +121,7 @@ pub(super) fn recover(files: &dyn Files, cache_bytes_max: usize) -> io::Result<R
 /// Replays and validates all segments without writing anything. The repairs are `None` if the
 /// directory has no segments.
 ///
-/// A *spare* is a preallocated file that has no records yet. A segment is *sealed* by a last record
-/// when it is full, and *torn* if a crash interrupted its last write.
+/// A *spare* is a preallocated file that has no records yet.
 pub(super) fn read_all(
     files: &dyn Files,
     cache_bytes_max: usize,
@@ -173,9 +172,6 @@ pub(super) fn read_all(
 impl RecoveredLog {
     /// Replays the next segment and returns whether its tail is torn. Only the final segment may be
     /// torn or unsealed.
-    ///
-    /// A seal is the last record of a full segment. A torn tail is a write that a crash
-    /// interrupted.
     fn replay_segment(&mut self, scan: SegmentScan, is_final: bool) -> io::Result<bool> {
         let SegmentScan { sequence, file, size, records, end_offset, end } = scan;
         let end_offset = end_offset as u64;
@@ -250,7 +246,6 @@ impl RecoveredLog {
         let LocatedRecord { content, offset, bytes, .. } = record;
         match content {
             RecordContent::SegmentHeader(_) => return Err(invalid("duplicate segment header")),
-            // A seal ends a full segment. A witness only proves that earlier records were synced.
             RecordContent::Seal => self.is_sealed = true,
             RecordContent::Witness => {}
             RecordContent::Change(effect) => {
@@ -296,8 +291,8 @@ impl RecoveredLog {
     /// Handles a preallocated spare segment. If the previous segment is sealed, the spare is its
     /// required successor and is kept. Otherwise the spare is removed.
     ///
-    /// A segment is sealed when it is full. The tail of the previous segment is synced in both
-    /// cases, because it may exist only in the page cache.
+    /// The tail of the previous segment is synced in both cases, because it may exist only in the
+    /// page cache.
     fn repair_spare(
         &mut self,
         files: &dyn Files,
@@ -307,8 +302,6 @@ impl RecoveredLog {
         if self.is_sealed {
             debug_assert!(!is_tail_torn, "replay must reject a torn tail after a seal");
             self.sync_tail(is_tail_torn)?;
-            // If the crash tore the spare's header, zero the whole file: `rewrite` keeps only the
-            // given range, which is empty.
             let is_spare_torn = spare.end == SegmentEnd::Torn;
             if is_spare_torn {
                 rewrite(&*spare.file, 0, 0, is_spare_torn)?;

@@ -225,9 +225,9 @@ impl LogWriter {
         );
         self.metadata.apply(record.effect)?;
 
-        // The highest index decides when the segment can be deleted. The location is published once
-        // the group is written. By then a truncation may have reused the index, so the ticket, a
-        // unique number of this entry, keeps the location from being assigned to its replacement.
+        // The location is published once the group is written. By then a truncation may have reused
+        // the index, so the ticket, a unique number of this entry, keeps the location from being
+        // assigned to its replacement.
         if let RecordEffect::Entry(id) = record.effect {
             segment.index_max = segment.index_max.max(Some(id.index));
             let file = Arc::clone(&segment.file);
@@ -262,7 +262,6 @@ impl LogWriter {
         let mut state = self.shared.state();
         // The metadata reflects exactly the records added so far, all of which are synced.
         state.set_durable(self.metadata);
-        // The ticket tells an entry from a later one that has replaced it at the same index.
         for (index, ticket, location) in self.pending_locations.drain(..) {
             state.entry_index.set_location(index, ticket, location);
         }

@@ -99,8 +99,6 @@ pub fn prepare(
     let floor = token_floor::choose(source_token, &source.times(&state), token_bound, wall_ms)
         .map_err(input_error)?;
 
-    // A source can include the backups of further members. `closed_locks` counts the locks that
-    // were put into lock-delay because only those backups show them as held.
     let SourceState { mut machine, position, summary, closed_locks } = state;
 
     // Raise the tokens, and give the leases their full TTL again. New tokens start above `ceiling`,
@@ -140,8 +138,6 @@ fn with_free_space_hint(dir: &Path, error: io::Error) -> io::Error {
 }
 
 /// Writes the seed file atomically.
-///
-/// The seed is the restored state, from which the node's next start creates a new cluster.
 fn write_seed(
     seed_dir: &Path,
     header: Header,
@@ -169,8 +165,6 @@ fn write_seed(
 }
 
 /// Fails if the data directory has a seed or the data of a node.
-///
-/// A seed is the state that an earlier restore has prepared for the node's next start.
 fn require_empty(dir: &Path) -> io::Result<()> {
     if is_prepared(dir)? {
         return Err(input_error(format!(
@@ -237,8 +231,6 @@ pub fn require_lowest_id(
 ///
 /// Fails if the restore was interrupted, or if this node cannot seed the cluster. Removes a
 /// leftover seed if the node's log is already in use (`has_joined`).
-///
-/// A seed is the state that a restore has prepared for the first start of a new cluster.
 pub fn check(
     dir: &Path,
     has_joined: bool,
@@ -290,10 +282,7 @@ pub struct Seed {
 }
 
 /// Loads the seed, unless there is none or the node's log is already in use.
-///
-/// A seed is the state that a restore has prepared for the first start of a new cluster.
 pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
-    // `joined` means that the log is in use, so a remaining seed is a leftover.
     if identity.joined || !is_prepared(dir)? {
         return Ok(None);
     }
@@ -318,8 +307,6 @@ pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
 impl Seed {
     /// Installs the seed as the first snapshot of the new cluster, before Raft starts. This is
     /// idempotent, and runs again after a crash until the caller has set `Identity::joined`.
-    ///
-    /// The seed is the state that a restore has prepared.
     pub async fn install(self, dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<()> {
         // The new cluster starts in its first term, at the source's log index but never at index 0,
         // which belongs to the bootstrap entry of a log.

@@ -56,10 +56,8 @@ pub(super) struct TokenFloor {
 /// Chooses the floor for a source whose highest token is `source_token`. Fails with a message for
 /// the operator if the clock is unusable and no bound is given.
 ///
-/// A restored cluster grants fencing tokens above the floor. It normally comes from the wall clock,
-/// which advances faster than any cluster grants tokens. `bound` is the highest token that the
-/// operator knows of, or `FirstRestore` if there is none. `source_times` are past events of the
-/// source, against which the clock is checked.
+/// `bound` is the highest token that the operator knows of, or `FirstRestore` if there is none.
+/// `source_times` are past events of the source, against which the clock is checked.
 pub(super) fn choose(
     source_token: u64,
     source_times: &[SourceTime],
@@ -86,7 +84,6 @@ pub(super) fn choose(
         ));
     }
 
-    // The jump covers tokens that were granted, but that the operator has not seen at any resource.
     let mut token = known_token.saturating_add(TOKEN_JUMP);
     if matches!(fault, ClockFault::Behind(_)) {
         // A slow clock may still be above an earlier restore that the operator has overlooked. An
@@ -116,7 +113,6 @@ fn find_clock_fault(
     source_times: &[SourceTime],
     wall_ms: u64,
 ) -> Option<ClockFault> {
-    // Such a clock has never been set.
     if wall_ms < WALL_MS_MIN {
         return Some(ClockFault::Implausible("is before 2020".to_owned()));
     }

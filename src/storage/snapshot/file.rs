@@ -119,7 +119,6 @@ impl SnapshotWriter {
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<bool> {
         // The key and the value each have a length prefix of four bytes.
         let row_bytes = 8 + key.len() + value.len();
-        // A row that is larger than a block gets a block to itself.
         let is_block_full = !self.block.is_empty() && self.block.len() + row_bytes > BLOCK_BYTES;
         if is_block_full {
             self.finish_block()?;
@@ -179,7 +178,6 @@ impl SnapshotWriter {
             len: self.offset,
             row_sum: self.row_sum,
             temporary: Mutex::new(Some(self.temporary)),
-            // Only `SnapshotFile::load` decodes the state in advance.
             machine: Mutex::default(),
             is_damaged: AtomicBool::new(false),
         })))
@@ -266,7 +264,6 @@ impl SnapshotFile {
     }
 
     /// Reads the complete file and checks it. A `cluster_id` of `None` accepts any cluster.
-    /// `temporary` is set for a file without its final name, and removes that file when dropped.
     fn verify(
         file: Arc<dyn FileHandle>,
         temporary: Option<TempFileGuard>,
@@ -281,7 +278,6 @@ impl SnapshotFile {
         // The reader checks each frame, and finally the trailer.
         while reader.next_row()?.is_some() {}
 
-        // `row_sum` is the checksum of the rows. `machine` stays empty until `load` decodes them.
         let SnapshotReader { header, row_sum, .. } = reader;
         Ok(Self(Arc::new(SharedSnapshotFile {
             file,

@@ -77,7 +77,6 @@ impl Snapshots {
     /// Makes the latest intact snapshot current, if the log continues from it.
     fn select_current(&self, last_purged: Option<LogId>) -> io::Result<()> {
         self.current.send_replace(None);
-        // The latest snapshot is listed first.
         for name in names(&*self.files, ".osnap")? {
             let file = match SnapshotFile::open(&*self.files, &name, self.cluster_id) {
                 Ok(file) => file,

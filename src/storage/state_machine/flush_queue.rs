@@ -244,8 +244,8 @@ impl MachineState {
         let mut rows = self.machine.take_some_changes(self.batch_rows_max);
         debug_assert!(rows.len() <= self.batch_rows_max, "a batch must not exceed its limit");
 
-        // The store equals the state at one log entry, a checkpoint, only once no dirty row is
-        // left. Until then, requests for a flush or a snapshot stay open, so more batches follow.
+        // While a dirty row is left, requests for a flush or a snapshot stay open, so more batches
+        // follow.
         if self.machine.changed_row_count() > 0 {
             self.batches.push_back(RowBatch { rows, checkpoint: None });
             return;
@@ -278,15 +278,13 @@ impl MachineState {
     /// Returns the flusher's next task, if any. `is_due` is true once the flusher's delay between
     /// checkpoints has elapsed.
     ///
-    /// The flusher is the thread that writes changed rows to the state store, the copy of the state
-    /// machine on disk. At a checkpoint, the store equals the state at one log entry.
+    /// At a checkpoint, the store equals the state at one log entry.
     pub(crate) fn next(&mut self, is_due: bool) -> Option<FlushTask> {
         // Shutdown writes no further snapshot. The requesters see a closed channel.
         let is_stopping = self.is_stopping();
         if is_stopping {
             self.replies.clear();
         }
-        // An entry was partly applied, or the store cannot be written, so nothing may be flushed.
         if self.is_failed() {
             self.batches.clear();
             return Some(FlushTask::Stop);

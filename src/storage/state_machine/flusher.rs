@@ -126,7 +126,6 @@ impl Flusher {
         if error.kind() == io::ErrorKind::StorageFull {
             self.log_full_disk();
         } else if file.as_ref().is_some_and(|file| file.check().is_err()) {
-            // This marks all rows in memory as changed, and schedules an empty store for them.
             self.shared.lock().abandon_store_creation();
             return Duration::ZERO;
         } else {

@@ -145,7 +145,6 @@ impl SharedMachine {
         Arc::new(Self {
             state: Monitor::new(state),
             applied,
-            // `sink` wakes waiters and watchers, and `entry_sink` feeds the audit log.
             sink: OnceLock::new(),
             entry_sink: OnceLock::new(),
             fatal,
@@ -153,10 +152,8 @@ impl SharedMachine {
             was_rebuilt,
             is_store_hung: AtomicBool::new(false),
             flusher: Mutex::new(None),
-            // Members compare recent hashes of all rows, and of a few counters (`summaries`).
             hashes: Mutex::default(),
             summaries: Mutex::default(),
-            // The rows that the flusher must still write to produce a snapshot.
             rows_remaining: AtomicU64::new(0),
         })
     }

@@ -65,10 +65,8 @@ pub fn open(
 }
 
 /// Loads the state machine from any key-value backend. Returns its flusher, which is not running
-/// yet.
-///
-/// The state comes from the state store, its copy on disk, if that is usable, and otherwise from
-/// the latest snapshot. The flusher is the thread that writes the store.
+/// yet. The state comes from the state store if that is usable, and otherwise from the latest
+/// snapshot.
 pub(crate) fn open_in(
     backend: Box<dyn KvBackend>,
     options: &Options,
@@ -128,8 +126,8 @@ struct ExistingStore {
 
 /// Loads and validates the current state store. Quarantines the store if it is corrupt.
 ///
-/// The state store is the copy of the state machine on disk. An outdated store is intact but does
-/// not fit the snapshot and the log. It is returned, to be removed once its replacement exists.
+/// An outdated store is intact but does not fit the snapshot and the log. It is returned, to be
+/// removed once its replacement exists.
 fn load_existing_store(
     generations: &Generations,
     options: &Options,

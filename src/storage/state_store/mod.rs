@@ -170,7 +170,6 @@ impl StateStore {
     fn read(&mut self, encoded_checkpoint: &[u8]) -> io::Result<()> {
         let frame = codec::parse(encoded_checkpoint, SEED)?;
         let checkpoint: Checkpoint = codec::decode(frame.payload)?;
-        // Members compare their row checksums, so a store must not mix encodings.
         if checkpoint.row_version != ROW_VERSION {
             return Err(invalid("unsupported row version"));
         }
@@ -231,7 +230,7 @@ impl StateStore {
 
             // The checksum also records which block has the latest version of each row, so that
             // reads can skip the older versions. `blocks` is the number that the current block will
-            // get. `versions` counts all written rows, including the replaced ones.
+            // get.
             self.checksum.set(&key, &value, self.blocks);
             self.versions = self.versions.saturating_add(1);
             block::push(&mut block, &key, &value)?;

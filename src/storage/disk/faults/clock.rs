@@ -30,7 +30,6 @@ pub fn shown(real: Instant) -> Instant {
     let anchor = guard.get_or_insert(ClockAnchor { real, shown: real, ppm });
     let elapsed = real.saturating_duration_since(anchor.real);
     let shown = anchor.shown + at_rate(elapsed, anchor.ppm);
-    // A new rate applies only from now on, so that the clock does not jump.
     if anchor.ppm != ppm {
         *anchor = ClockAnchor { real: anchor.real.max(real), shown, ppm };
     }
