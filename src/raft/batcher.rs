@@ -445,13 +445,11 @@ impl Batcher {
             is_limited |= !capacity::is_exempt(command);
         }
         let total_bytes = sizes.iter().sum();
-        // The feature level is the version of the replicated rules. Every release supports the
-        // first one, so only a newer command depends on the level that all members have in common.
+        // Every release supports the first feature level, so only a newer command depends on the
+        // level that all members have in common.
         let is_newer = needed_level > feature_levels::FIRST;
         let common_level = if is_newer { (self.common_level)() } else { feature_levels::FIRST };
         let lease_end = (self.lease_end)();
-        // A deferrable command, such as a renewal, can wait for others to share its entry without
-        // delaying a grant or shortening a lease.
         let is_deferrable =
             commands.as_ref().iter().all(|(command, _)| self.is_deferrable(command));
 
@@ -502,17 +500,12 @@ impl Batcher {
                     continue;
                 }
             };
-            // Yielding lets more requests join the next entry, but costs system calls. An entry
-            // with a single command suggests that there is only one client, so nothing would join.
             yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
 
             let bytes = items.iter().map(|item| item.bytes).sum();
-            // Each command keeps its own timestamp on the lease clock (`at`).
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
 
-            // The entry carries the log's feature level, which selects the rules by which it is
-            // applied. It rises to the level that all members support, and never falls.
             let common_level = (self.common_level)();
             let level = lock(&self.pending).raise_level(common_level);
             let wall_ms = (self.wall_ms)();
@@ -560,7 +553,6 @@ impl Batcher {
             return NextEntry::Wait(None);
         };
         let delay = pending.next_entry_after();
-        // With `None`, the caller waits for a notification, and otherwise at most for the delay.
         if delay != Some(Duration::ZERO) {
             return NextEntry::Wait(delay);
         }

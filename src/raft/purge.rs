@@ -37,8 +37,6 @@ pub(crate) async fn purge(
 ) {
     let mut latest_snapshot = snapshots.watch();
     while latest_snapshot.changed().await.is_ok() {
-        // A member that is receiving a snapshot needs the entries after it, unless it is down. They
-        // are kept only while the log is small, because beyond that another snapshot is cheaper.
         let snapshot_bytes = latest_snapshot.borrow().as_ref().map_or(0, SnapshotFile::bytes);
         let responsive = acknowledged_within(&raft, UNRESPONSIVE_AFTER);
         let may_grow = log_bytes() < snapshot_bytes.max(RETAINED_BYTES_MIN);

@@ -147,11 +147,9 @@ impl RaftReplicator {
         // One step of the clock is capped, so that a process pause expires no leases early.
         let clock_step_max = params.election_timeout_min;
         let lease_clock = LeaseClock::new(clock_step_max);
-        // The replicator owns the batcher, so the batcher reads state through callbacks.
-        // `lease_end` is the end of the leader lease. `level` is the feature level (version of the
-        // replicated rules) that all members support, and rises only if all have responded within
-        // `leader_lease`. `ahead` counts a lock's waiters: an acquire that will only queue can be
-        // delayed, to share a log entry with later commands.
+        // The replicator owns the batcher, so the batcher reads state through callbacks. `ahead`
+        // counts a lock's waiters: an acquire that will only queue can be delayed, to share a log
+        // entry with later commands.
         let lease_end = lease_end_reader(&params.raft, Arc::clone(&is_only_voter), leader_lease);
         let level = common_level_reader(&params.raft, Arc::clone(&params.peers), leader_lease);
         let wall_ms = params.wall_ms;
@@ -175,16 +173,13 @@ impl RaftReplicator {
             is_only_voter,
             transferring: watch::Sender::new(None),
             staleness_tracker: Mutex::new(staleness_tracker),
-            // The leader's latest comparison of state hashes: overall, and with each voter.
             hash_check: Mutex::default(),
             last_comparisons: Mutex::default(),
             stall_detector: Mutex::default(),
             elections: RecentEvents::default(),
             election_timeout_min: params.election_timeout_min,
-            // The last time at which this node could forward requests to each member.
             connected_at: Mutex::default(),
             is_saving_vote: params.is_saving_vote,
-            // The reasons for which this node currently starts no election.
             election_blocks: Mutex::default(),
             vote_sync_time: Mutex::default(),
             disk_is_low: params.disk_is_low,
@@ -261,15 +256,12 @@ impl RaftReplicator {
     }
 
     /// At every heartbeat, advances the lease clock and sends a beacon to the followers.
-    ///
-    /// A beacon is the leader's status message, from which a follower bounds the age of its state.
     async fn send_beacons(&self) {
         let mut ticks = ticks_every(self.heartbeat_interval);
         loop {
             ticks.tick().await;
             // The tracker detects a pause of this process from a gap between these calls.
             lock(&self.staleness_tracker).wake(clock::now());
-            // Without a quorum, queued commands would wait indefinitely behind those in flight.
             self.batcher.suspend_if_quorum_lost();
 
             // Reading the lease clock advances it. It runs only on the leader.
@@ -300,8 +292,8 @@ impl RaftReplicator {
             let is_transferring =
                 elected_as.is_some() && *transferring.borrow_and_update() == elected_as;
 
-            // The batcher timestamps commands and groups them into log entries. A timestamp is
-            // valid only in the leadership that issued it, so a re-election also ends the batcher.
+            // A timestamp is valid only in the leadership that issued it, so a re-election also
+            // ends the batcher.
             if serving_as.is_some() && (elected_as != serving_as || is_transferring) {
                 self.batcher.end();
                 serving_as = None;
@@ -328,8 +320,6 @@ impl RaftReplicator {
             }
 
             tokio::select! {
-                // Never completes. While this node serves, it reopens the batcher after a lost
-                // quorum.
                 () = self.resume_after_outages(serving_as) => {}
                 changed = metrics.changed() => if changed.is_err() { return; },
                 // Never fails: `self` owns the sender.
@@ -687,7 +677,6 @@ impl Replicator for RaftReplicator {
         // borrow deadlocks while openraft waits to write them.
         // On a follower, the age of its state stands in for the quorum age.
         let quorum_age = self.staleness();
-        // The latest state hash check against each other voter. Only the leader has them.
         let comparisons = self.comparisons();
 
         // Only a leader receives acknowledgements. A follower goes by its connections.
@@ -721,7 +710,6 @@ impl Replicator for RaftReplicator {
             comparisons,
             conflicting,
             stalled_recently,
-            // Whether sled, which holds the state store (the "view"), has deadlocked.
             view_hangs: self.machine.view_hangs(),
             level,
         }

@@ -81,9 +81,6 @@ impl StallDetector {
     /// Takes one sample, and returns the current stall. `pending` is `None` if no commit is due.
     /// `vote_sync_time` is how long the sync of this node's vote took, which is the only
     /// measurement of the disks that a new leader has.
-    ///
-    /// A stall is an overlong wait of the leader for its next commit. `Stall::Snapshot` means that
-    /// the quorum first has to receive a snapshot, so another leader would not help.
     fn observe(
         &mut self,
         pending: Option<PendingCommit>,

@@ -115,8 +115,6 @@ impl RaftReplicator {
     /// slots, by its rank, so that they do not campaign at once.
     pub(super) async fn campaign_after_leader_loss(&self) {
         loop {
-            // There is no slot if this node is not a voting follower, or if all its slots have
-            // passed.
             let Some((follower_state, slot)) = self.next_slot().await else {
                 // The first slot under a new leader is at least one leader lease away.
                 sleep(self.leader_lease / 2).await;

@@ -273,9 +273,8 @@ impl RaftReplicator {
         let mut requests: FuturesUnordered<_> =
             other_voters.map(|id| self.fetch_hashes(id, scope)).collect();
 
-        // A member hashes all rows of its state, and separately its counters. `deciding_hashes`
-        // selects the row hashes for the comparison, unless only the counters differ. A voter that
-        // is down or slow yields no hashes, so the result may have fewer members.
+        // A member hashes all rows of its state, and separately its counters. A voter that is down
+        // or slow yields no hashes, so the result may have fewer members.
         while hashes.len() < responses_min
             || any_differs(self.node_id, &deciding_hashes(self.node_id, &hashes))
         {
@@ -314,9 +313,8 @@ impl RaftReplicator {
         }
 
         let HashCheckResult { different, lacks_quorum, successors } = result;
-        // `successors` are the members with which a quorum agrees, and `self.successors()` the
-        // responsive voters by increasing lag. Prefer the least lag: a transfer to a lagging member
-        // fails, and this node would be elected again and again.
+        // Prefer the successor with the least lag: a transfer to a lagging member fails, and this
+        // node would be elected again and again.
         let least_behind = self.successors().into_iter().find(|id| successors.contains(id));
         let successor = least_behind.or(successors.first().copied());
 

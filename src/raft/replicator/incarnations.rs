@@ -28,8 +28,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 impl RaftReplicator {
     /// Records the members' incarnations while this node is the leader. Never returns.
     ///
-    /// An incarnation is one run of a member's process. A copied or reverted data directory is
-    /// detected because it lacks the recorded incarnation.
+    /// A copied or reverted data directory is detected because it lacks the recorded incarnation.
     pub(super) async fn record_incarnations(&self) {
         let mut ticks = ticks_every(self.heartbeat_interval);
         loop {

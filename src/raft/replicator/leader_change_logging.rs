@@ -126,8 +126,6 @@ impl LeaderLog {
             return Some(ContactChange::Restored(now.saturating_duration_since(lost_at?)));
         }
 
-        // The age that a deposed leader reports can fall back to an older contact, so the outage
-        // starts no earlier than the latest contact that was seen.
         let lost_at = *self.lost_at.get_or_insert(contact_at.max(self.reached_at));
         let outage = now.saturating_duration_since(lost_at);
         // Log an outage once, and only if it outlasts an ordinary election or startup.

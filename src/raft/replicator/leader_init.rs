@@ -41,10 +41,7 @@ impl RaftReplicator {
 
         loop {
             let (base, level) = self.machine.with(|machine| (machine.now(), machine.level()));
-            // Handshakes check the feature level, the version of the replicated rules.
             self.peers.local.levels.applied(level);
-            // A new cluster first learns which feature level its members support. It could
-            // otherwise report that it is ready, and still reject commands of a higher level.
             // The lease clock starts at 0, and only applied commands advance it.
             let is_new_cluster = base == LeaseTime(0);
             if is_new_cluster {

@@ -197,8 +197,6 @@ impl RaftReplicator {
             return Ok(Err(error));
         }
 
-        // A leader does not remove itself. It transfers leadership and fails with `NotLeader`, so
-        // that the request is retried at its successor.
         self.step_down_if(old).await?;
         let promotion = ChangeMembers::AddVoterIds([new].into());
         let removal = if is_voter(membership, old) {
@@ -241,7 +239,6 @@ impl RaftReplicator {
                 .await
                 .map_err(|_| ProposeError::NotApplied(STOPPING))?;
 
-            // The index is `None`, below any target, until a message of this call is acknowledged.
             while live_matched_index(&metrics.borrow_watched(), id, started_at) < Some(target_index)
             {
                 if metrics.changed().await.is_err() || !self.leadership.borrow().serving_here {

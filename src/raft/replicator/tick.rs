@@ -39,7 +39,6 @@ impl RaftReplicator {
             // check.
             self.peers.local.levels.applied(self.machine.with(Machine::level));
             self.publish_members(&mut published_revision);
-            // Warn if the `members` setting lacks a member, or lists an address that no member has.
             // The sets prevent the same warning at every tick.
             self.warn_of_unlisted(&mut unlisted_members);
             self.warn_of_former(&mut former_members);
@@ -51,7 +50,7 @@ impl RaftReplicator {
             }
 
             // Once per leader lease, dial the peers that get no other messages, such as removed
-            // members. The handshake keeps their hosts from bootstrapping a second cluster.
+            // members.
             let is_dial_due = last_dialed_at.is_none_or(|dialed_at| {
                 clock::now().saturating_duration_since(dialed_at) > self.leader_lease
             });
@@ -111,8 +110,8 @@ impl RaftReplicator {
         let is_leader = self.leadership.borrow().serving_here;
         let beacon_age = self.beacon_age();
 
-        // A follower leaves the dialing to its leader. A beacon is the leader's periodic status
-        // message, so a recent one shows that there is a leader.
+        // A follower leaves the dialing to its leader. A recent beacon shows that there is a
+        // leader.
         let has_recent_beacon = beacon_age.is_some_and(|age| age <= self.leader_lease);
         if !is_leader && has_recent_beacon {
             return;
@@ -180,7 +179,6 @@ impl RaftReplicator {
             return;
         }
 
-        // `first_members` is the `members` setting, which membership changes do not update.
         let listed = self.peers.local.first_members.iter();
         let former: BTreeSet<NodeId> = listed
             .filter(|(_, address)| members.iter().all(|member| member.peer_address != *address))

@@ -155,7 +155,6 @@ async fn probe_initial_members(
 
         // A peer rejects this node permanently if its id was removed.
         peer_check::check_not_rejected(local)?;
-        // Fail if a peer already runs a cluster, or lists different initial members.
         for reply in replies.values() {
             check_probe_reply(local, reply)?;
         }
@@ -203,7 +202,6 @@ async fn probe_initial_members(
 }
 
 /// Returns this node and the initial members that have responded, under the ids that they reported.
-/// In a restore, a node with a new id may have replaced the listed member at its address.
 ///
 /// Fails if this node is restored, but another has a lower id. That node would initialize Raft with
 /// an empty state.
@@ -271,7 +269,6 @@ async fn accept_offer(
         return Err("the peer has a restored state, and bootstraps the cluster itself".to_owned());
     }
     // A node with a token was meant to join a cluster, whose locks an empty one would grant again.
-    // A restored cluster has the locks, and marks its offer with the id `RESTORE_OFFER`.
     if params.has_join_token && offer.node_id != RESTORE_OFFER {
         return Err("the peer has a join token, and takes part only in a restore".to_owned());
     }
@@ -283,9 +280,7 @@ async fn accept_offer(
         return Err(format!("the peer was contacted by the running cluster {cluster_id:032x}"));
     }
 
-    // In a stored identity, `joined` means that the log is in use, which it is not yet. `invited`
-    // records that the id comes from a join token, so later starts accept that the configured
-    // `node_id` differs from it.
+    // In a stored identity, `joined` means that the log is in use, which it is not yet.
     let invited = params.has_join_token;
     let identity = Identity { node_id: local.node_id, joined: false, invited, ..offer };
     if let Err(error) = (params.save)(identity.clone()).await {

@@ -100,7 +100,6 @@ impl StartingNode<'_> {
             let configured_id = self.number;
             let identity =
                 save_pending_identity(dir, &token, &address, configured_id, self.random)?;
-            // Meanwhile, the node still accepts the offer to take part in a restored cluster.
             let joining = await_join(dir, peers, &token, &address, identity);
             return bootstrap::accept_offers_during(joining, &params, peers, handlers).await;
         }

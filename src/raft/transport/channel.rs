@@ -119,10 +119,7 @@ impl PeerChannel {
             purpose,
             location: Mutex::new(PeerLocation { address, ..PeerLocation::default() }),
             last_rejection: Mutex::default(),
-            // The connection attempts since the peer last accepted this node's hello.
             attempts_since_welcome: AtomicU32::new(0),
-            // The peer's welcome, its response to the hello, announces whether it supports reverse
-            // connections, which this node dials to receive the peer's forwarded requests.
             accepts_reverse: AtomicBool::new(false),
         };
         Self {
@@ -327,7 +324,6 @@ impl RemoteEnd {
     ///
     /// `failures` is the number of consecutive failed attempts before this one.
     async fn run_attempt(self: Arc<Self>, failures: u32) -> Result<PeerConnection, AttemptError> {
-        // The backoff doubles with each failure, up to eight times its base.
         if failures > 0 {
             sleep(BACKOFF_BASE * (1 << failures.min(4)) / 2).await;
         }
@@ -344,9 +340,7 @@ impl RemoteEnd {
         };
         self.note_failure(&error.to_string(), failures);
 
-        // The incumbent is the process that responds at the member's address, as seen by the
-        // control channel. If there is none, the member may connect from another address. One
-        // failed attempt is no proof, because this process may have been paused.
+        // If there is no incumbent, the member may connect from another address.
         if self.sets_incumbent()
             && self.attempts_since_welcome.load(Ordering::Relaxed) >= SILENT_ATTEMPTS
         {
@@ -465,11 +459,8 @@ impl RemoteEnd {
         if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, purpose) {
             return Ok(Err(reason));
         }
-        // A reverse connection is dialed by this node, but carries the peer's forwarded requests.
         self.accepts_reverse.store(flags & ACCEPTS_REVERSE != 0, Ordering::Relaxed);
 
-        // The process that responds at a member's address is its incumbent: the one that may act as
-        // that member. It is forgotten after `SILENT_ATTEMPTS` attempts without a welcome.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
         // Only a current member's control channel records the incumbent. It does so before the
         // reports, because the peer may be waiting to accept this node in the same way. `mark`

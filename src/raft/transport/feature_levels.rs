@@ -97,9 +97,7 @@ impl FeatureLevels {
     /// Returns the level of the log (`in_use`), the highest level of this release (`known`), and
     /// the members that pin a lower one (`held_by`). `node_id` is this node.
     ///
-    /// The feature level is the version of the replicated rules. An operator pins it on a member to
-    /// keep a downgrade possible. The number that a node announces encodes both its highest
-    /// supported level and its pin.
+    /// The number that a node announces encodes both its highest supported level and its pin.
     pub(crate) fn status(
         &self,
         node_id: NodeId,
@@ -172,8 +170,8 @@ impl FeatureLevels {
     /// `other_members` returns the other members, or `None` if any of them is unresponsive. It is
     /// called only if this node permits a higher level than the log has.
     ///
-    /// The feature level is the version of the replicated rules. A node allows the highest level
-    /// that its release supports, unless an operator has pinned a lower one.
+    /// A node allows the highest level that its release supports, unless an operator has pinned a
+    /// lower one.
     pub fn to_write(&self, other_members: impl FnOnce() -> Option<Vec<NodeId>>) -> u16 {
         let own_level = allowed_level(self.own());
         let in_use = self.in_use();

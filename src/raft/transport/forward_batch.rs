@@ -115,8 +115,7 @@ impl ForwardBatch {
             tokio::spawn(send(Arc::clone(channel), batch));
         }
 
-        // If the sender was dropped, the batch may have been sent. `Broken` means an unknown
-        // outcome.
+        // If the sender was dropped, the batch may have been sent.
         match receiver.await {
             Ok(Forwarded::InBatch(result)) => Ok(result),
             Ok(Forwarded::Returned(command)) => Err(command),

@@ -72,13 +72,8 @@ fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
 
 /// Runs the dialer's side. The inner error is the reason for a rejection.
 ///
-/// Each side sends a report on its process and its disk, and on what it remembers of the other's.
-/// That exposes a clone, which runs on a copied data directory. An incarnation is one run of a
-/// node's process, and has a random process id and a start number.
-///
-/// The incumbent is the process that responds at the peer's address. While there is one, no other
-/// process may act as that member. Only the control channel records the incumbent
-/// (`sets_incumbent`), because that channel is kept connected to every member.
+/// Only the control channel records the incumbent (`sets_incumbent`), because that channel is kept
+/// connected to every member.
 pub(super) async fn dial(
     local: &LocalNode,
     hello: &Hello,
@@ -149,8 +144,7 @@ pub(super) async fn dial(
 /// yet, so it accepts no peer.
 ///
 /// Each side sends a report on its process and its disk, which exposes a copied or reverted data
-/// directory. An incarnation is one run of a node's process. The inner error is the reason for
-/// rejecting the dialer.
+/// directory. The inner error is the reason for rejecting the dialer.
 pub(super) async fn accept(
     local: &LocalNode,
     peer: NodeId,
@@ -246,8 +240,8 @@ async fn register_process(
         return Err(format!("node {} is stopping", local.node_id));
     }
 
-    // An incarnation is one run of a node's process. Those that the peer knows can reveal that it
-    // belongs to a second cluster, started from copies of the members' data directories.
+    // The incarnations that the peer knows can reveal that it belongs to a second cluster, started
+    // from copies of the members' data directories.
     let verifier = &local.verifier;
     let own = (local.node_id, verifier.incarnation());
     let guard = verifier.processes.register(peer, incarnation, known_incarnations, own).await;

@@ -102,9 +102,7 @@ impl TransitTracker {
     /// Records the arrival of a request, and returns whether it is late. Only an id with the bit
     /// `TIMED` contains the sender's time, so no other request is ever late.
     pub(super) fn record_arrival(&mut self, id: u64, transfer: FrameTransfer) -> bool {
-        // The transit is the latency plus the unknown offset between the two clocks, so only its
-        // excess over the usual transit shows a delay. Both times have at most 43 bits, so no sum
-        // or difference below can overflow.
+        // Both times have at most 43 bits, so no sum or difference below can overflow.
         let Some(timed) = id.checked_sub(TIMED) else { return false };
         let sent_ms = (timed >> COUNTER_BITS).cast_signed();
         let now_ms =
@@ -116,12 +114,10 @@ impl TransitTracker {
         let transfer_ms = ms(transfer.duration).min(transfer.bytes as u64 / BYTES_PER_MS_MIN);
         let tolerance_ms = TRANSIT_TOLERANCE_MS + transfer_ms.cast_signed();
 
-        // The first request of a connection, a ping, sets the estimate. It falls immediately.
+        // The first request of a connection, a ping, sets the estimate.
         let usual_ms = self.usual_ms.unwrap_or(transit_ms).min(transit_ms);
         self.usual_ms = Some(usual_ms);
 
-        // A request that was sent before the last rise of the estimate is judged by the earlier
-        // estimate, and causes no rise. The burst after a stall would otherwise hide its own delay.
         // The sum is the time, on this node's clock, at which the request should have arrived.
         if let Some(rise) = self.last_rise
             && sent_ms + rise.from_ms < rise.at_ms
@@ -131,8 +127,6 @@ impl TransitTracker {
 
         let is_late = transit_ms - usual_ms > tolerance_ms;
         let previous_rise = self.last_rise.take();
-        // Clocks drift and routes change, so the estimate must rise too. It rises by a small step,
-        // unless the previous rise had about the same transit: the link has then become slower.
         if transit_ms > usual_ms {
             let is_steady = is_late
                 && previous_rise.is_some_and(|rise| {

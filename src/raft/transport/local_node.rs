@@ -187,13 +187,12 @@ impl LocalNode {
         }
 
         // The remaining checks also apply to a welcome, the response to a hello, so they take the
-        // peer in that form. `mark` describes the peer's process, vote and last log entry.
+        // peer in that form.
         let Hello { cluster_id, from: node_id, instance_id, mark, level, .. } = *hello;
         let peer = Welcome { cluster_id, node_id, instance_id, mark, level };
-        // An instance id identifies a data directory, and 0 means that it is unknown.
         let expected_instance_id = member.map_or(0, |member| member.instance_id);
-        // `purpose` is the kind of connection. On a bootstrap connection, either node may have no
-        // cluster yet, and the peer's feature level is checked but not recorded.
+        // On a bootstrap connection, either node may have no cluster yet, and the peer's feature
+        // level is checked but not recorded.
         self.check_same_cluster(&peer, expected_instance_id, hello.purpose)?;
 
         // This must follow the cluster check. A node of another cluster would otherwise conclude

@@ -146,7 +146,6 @@ impl Network {
                 other => return Err(other.unexpected()),
             }
 
-            // Keep several chunks in flight to hide the round trip.
             while offset < total_bytes && inflight.len() < CHUNKS_IN_FLIGHT_MAX {
                 let chunk = read_chunk(file.clone(), offset).await?;
                 let chunk_bytes = chunk.len() as u64;

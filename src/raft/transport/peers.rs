@@ -195,9 +195,6 @@ impl Peers {
     }
 
     /// Like [`Self::forward`], for a client that was last known to be connected at `connected_at`.
-    /// The peer rejects a write by name (`StopInFlight`), such as a release by holder name, that
-    /// arrives too long after that time. Such a write acts on whatever has the name when it
-    /// arrives, so a late copy could harm a later holder.
     pub async fn forward_since(
         &self,
         to: NodeId,

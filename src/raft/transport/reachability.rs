@@ -64,8 +64,6 @@ impl PeerReachability {
         }
         self.is_lost = true;
 
-        // A loss soon after a recovery suggests a crash loop. The peer must then respond for twice
-        // as long to count as recovered, so that it causes fewer log lines.
         let is_repeated_loss =
             self.recovered_at.is_some_and(|recovered_at| missing_since - recovered_at < SERIES_GAP);
         self.recovery_period = if is_repeated_loss {

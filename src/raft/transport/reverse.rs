@@ -47,9 +47,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// Keeps a reverse connection open to every peer that accepts one, and serves the requests on it.
 /// Dropping the future closes the connections.
 pub fn serve_peers(peers: Arc<Peers>, handlers: Arc<Handlers>) -> BoxFuture<'static, ()> {
-    // On a reverse connection, the peer forwards client requests to this node, the dialer. That
-    // works even if a firewall blocks the peer's own connections. The future is boxed, so that it
-    // is compiled only in this crate.
+    // The future is boxed, so that it is compiled only in this crate.
     Box::pin(async move {
         let mut tasks = JoinSet::new();
         let mut task_by_peer: BTreeMap<NodeId, AbortHandle> = BTreeMap::new();

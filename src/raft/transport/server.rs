@@ -105,7 +105,6 @@ fn log_connection_end(end: ConnectionEnd, from: &str, rejections: &Mutex<Rejecti
         ConnectionEnd::Broken(error) => match error.kind() {
             // The peer has closed the connection between two frames.
             io::ErrorKind::UnexpectedEof => {}
-            // The peer's certificate has expired or was revoked.
             CERTIFICATE_ENDED => tracing::warn!(%from, why = %error, "closed a peer connection"),
             _ => tracing::debug!(%from, %error, "peer connection ended"),
         },
@@ -208,8 +207,7 @@ async fn verify_peer(
     if is_starting {
         return Err(reject_hello(writer, STARTING.to_owned()).await);
     }
-    // `mark` has the peer's process id, vote and last log entry. A node that is not a member yet
-    // sends none.
+    // A node that is not a member yet sends no `mark`.
     match handshake::verify_legacy(local, hello.from, hello.mark).await {
         Ok(guard) => {
             send_hello_reply(writer, &Ok(welcome)).await?;

@@ -79,7 +79,6 @@ pub(super) async fn run(
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
     let (responses, response_queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
-    // Appends and the parts of a snapshot must be handled in the order of their arrival.
     let (ordered_requests, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
     let session = PeerSession {
         purpose,
@@ -137,10 +136,7 @@ impl PeerSession {
     }
 
     /// Reads and dispatches requests until the connection fails. Each request is valid only on a
-    /// connection of its purpose.
-    ///
-    /// This node dials a `Reverse` connection so that the peer can forward client requests even if
-    /// a firewall blocks the peer's own connections. Raft messages never use such a connection.
+    /// connection of its purpose. Raft messages never use a `Reverse` connection.
     async fn read_requests(
         &self,
         reader: &mut FrameReader<impl AsyncRead + Unpin>,
@@ -161,11 +157,8 @@ impl PeerSession {
                 result = reader.next::<Request>(KIND_REQUEST) => result?,
             };
 
-            // The id may encode the send time, which shows whether the link has delayed the
-            // request.
             let is_late = transit.record_arrival(id, reader.last_transfer());
             match (self.purpose, request) {
-                // The first ping also confirms that the peer has accepted this node.
                 (_, Request::Ping) => {
                     self.note_ping(unconfirmed_peer.take());
                     self.send_response(id, &Response::Pong).await;

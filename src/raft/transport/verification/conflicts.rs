@@ -102,8 +102,7 @@ impl Conflicts {
         let is_diverged = matches!(cause, Cause::Diverged);
         conflict.is_diverged |= is_diverged;
 
-        // A process that has committed other entries (diverged) is a conflict at once. A second
-        // process of the same member may only be a restart, so it has to persist for a while.
+        // A process that has committed other entries (diverged) is a conflict at once.
         let is_certain = is_diverged || now - conflict.first_seen >= DUPLICATE_GRACE;
         if !is_certain || conflict.is_reported {
             return false;

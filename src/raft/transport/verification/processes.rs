@@ -130,7 +130,6 @@ impl Processes {
         known_incarnations: &[(NodeId, Incarnation)],
         own: (NodeId, Incarnation),
     ) -> Option<ConnectionGuard> {
-        // A peer that has restarted looks like a duplicate until its address was redialed.
         let deadline = clock::timer_now() + REDIAL_WAIT;
         loop {
             if let Some(displaced) = self.try_register(peer, incarnation, known_incarnations, own) {
@@ -151,12 +150,6 @@ impl Processes {
 
     /// Counts a connection of the process if it may act as the member now. Returns the token that
     /// is cancelled when the process is displaced.
-    ///
-    /// At most one process may act as each member, so that a copy of a node cannot vote as well.
-    /// The *incumbent* is the process that answers at the member's address. An incarnation is one
-    /// run of a process, and `known_incarnations` are those that the connecting process knows of.
-    /// If one of them supersedes an incumbent, which is still running, the connecting process
-    /// belongs to a cluster of copies. That check applies only while `peer` has no incumbent.
     fn try_register(
         &self,
         peer: NodeId,

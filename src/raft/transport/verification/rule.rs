@@ -140,14 +140,12 @@ fn describe_disk(vote: Option<Vote>, entry: Option<LogId>) -> String {
     format!("{vote} and {entry}")
 }
 
-/// Returns whether a process may act as `peer`.
+/// Returns whether a process may act as `peer`. `known_incarnations` are those that the process has
+/// recorded or is connected to. `incumbents` has the process that answers at each member's address,
+/// this node included.
 ///
-/// `known_incarnations` are those that the process has recorded or is connected to. `incumbents`
-/// has the process that answers at each member's address, this node included.
-///
-/// An incarnation is one run of a node's process. Its random `process` id alone identifies it. Its
-/// start number, which may be unknown, only orders the runs for `supersedes`. A clone is a process
-/// that was started from a copy of a member's data directory.
+/// The random `process` id alone identifies an incarnation. Its start number, which may be unknown,
+/// only orders the runs for `supersedes`.
 pub(super) fn may_act(
     peer: NodeId,
     incarnation: Incarnation,
