@@ -78,7 +78,6 @@ impl ClockPoll {
 
     /// Whether the next poll can wait, given that this node's wall clock now shows `own_ms`.
     fn is_recent(self, own_ms: u64) -> bool {
-        // If this node's clock was stepped, the others may have been stepped too.
         let expected_ms = self.own_ms.saturating_add(self.age_ms());
         if own_ms.abs_diff(expected_ms) > STEP_MS {
             return false;

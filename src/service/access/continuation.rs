@@ -129,8 +129,6 @@ impl Continuation<'_> {
     /// nodes are always rejected.
     pub(crate) fn decide(&self, request: &RpcRequest) -> Verdict {
         match request {
-            // A latched transaction is a single command too: a read-modify-write that the leader
-            // queues behind others on the same locks.
             RpcRequest::Propose(command)
             | RpcRequest::LatchedTxn {
                 command: command @ Command { operation: Operation::Transact(_), .. },
@@ -252,7 +250,6 @@ impl Continuation<'_> {
     /// A retry is allowed. Otherwise `by_name` may return a replacement that only continues what
     /// the JWT's run (the CI job or pod to which it was issued) already holds or waits for. The
     /// state machine rejects that replacement if the run has lost the lock in the meantime.
-    /// `AllowNow` and `Replace` are valid only if the examined state is the latest.
     fn decide_new_work(
         &self,
         operation: &Operation,
@@ -311,8 +308,6 @@ impl Continuation<'_> {
     /// its named holder already has. Returns `None` unless the JWT's run (such as a CI job) holds
     /// the locks, and no option has an effect beyond the run's grant.
     fn join(&self, request: &Acquire) -> Option<Operation> {
-        // The patterns are exhaustive, so that a new field does not compile without a decision
-        // here.
         let Acquire {
             claims,
             lifetime,
@@ -325,9 +320,8 @@ impl Continuation<'_> {
         } = request;
         let claims = claims.as_slice();
 
-        // Only a named holder can join. That rules out `job_start`, the start of a scheduled job,
-        // which cannot have a holder. `any_count`, the number of locks needed from a pool, only
-        // selects among the locks that are checked below.
+        // Only a named holder can join. That rules out `job_start`, which cannot have a holder.
+        // `any_count` only selects among the locks that are checked below.
         let AcquireExtras { options, holder, take_over, any_count: _, job_start: _, encoding: _ } =
             extras.as_deref()?;
         let AsHolder { id: holder_id, kind, only_if_held: _ } = holder.as_ref()?;
@@ -351,7 +345,6 @@ impl Continuation<'_> {
         // pipeline, every number is higher.
         let overrides = match bypass.as_deref() {
             Some(FreezeBypass::All(_)) => true,
-            // `Under` bypasses one freeze by its lease id, which only its owner has.
             Some(FreezeBypass::Under(_)) | None => false,
         };
         let supersedes = claims
@@ -540,7 +533,6 @@ impl Continuation<'_> {
     /// other leases.
     /// With `None`, the caller rejects the request unless it is a retry.
     fn hand_over(&self, request: &HandOver) -> Option<Operation> {
-        // `may_hand_over` checks that the successor's TTL does not prolong the hold.
         let Some(ReceivingHolder { id: holder, ttl }) = request.holder.as_deref() else {
             let is_allowed = self.may_hand_over(request, self.ttl_of(request.lifetime));
             return is_allowed.then(|| request.clone().into());
@@ -561,8 +553,7 @@ impl Continuation<'_> {
                 ttl => ttl,
             }
         } else {
-            // The JWT's own run (such as a CI job) has no lease of this holder, so the name belongs
-            // to other runs.
+            // The JWT's own run has no lease of this holder, so the name belongs to other runs.
             if !self.has_any_of(&leases) {
                 return None;
             }

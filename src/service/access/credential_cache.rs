@@ -108,7 +108,6 @@ impl Credentials {
             return Ok(proven);
         }
 
-        // The candidates are the credentials whose audience the JWT lists in `aud`.
         let unverified = UnverifiedJwt::parse(text)?;
         let mut failures = Vec::new();
         for (identity, issuer, conditions) in self.candidates_for(&unverified) {
@@ -381,8 +380,7 @@ impl CredentialCache {
         // Copy-on-write: clones the snapshot only if another caller still holds it.
         Arc::make_mut(&mut current).update(&stale);
 
-        // Authentication is required once a credential exists. Store the count last, because
-        // callers that see it read `is_required` without the lock.
+        // Store the count last, because callers that see it read `is_required` without the lock.
         let is_required = self.is_always_required || !current.index.is_empty();
         self.is_required.store(is_required, Ordering::Release);
         self.loaded_change_count.store(change_count, Ordering::Release);

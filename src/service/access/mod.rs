@@ -328,7 +328,6 @@ impl Access {
         let info = RequestInfo::of(request);
         match info.permission {
             RequiredPermission::Nothing => return Ok(()),
-            // The request creates the first administrator, so no credential can exist for it yet.
             RequiredPermission::FirstCredential => return self.permit_first_credential(),
             _ => {}
         }

@@ -60,8 +60,6 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
         if needs_force {
             require(credential, &[Action::Force], scope_of(name))?;
         }
-        // A freeze is created by acquiring a reserved lock name. That needs `force` if it covers
-        // names that the Redis clients of all teams share.
         if matches!(command.operation, Operation::Acquire(_)) {
             check_shared_freeze(credential, name)?;
         }
@@ -138,7 +136,6 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
             require(credential, HOLD, Scope::Any)
         }
         // This finds the freeze that an operator wants to edit, and its response is not redacted.
-        // `of_freeze` gives the reserved lock name under which such freezes are stored.
         Query::FreezesOf(covers) => require(credential, FORCE, scope_of(&covers.of_freeze())),
     }
 }

@@ -53,7 +53,6 @@ impl LeaderService {
             self.access.permit_all_of(credential_id, holder)?;
         }
 
-        // A kept lock is one that stays held after the work under it has failed.
         if let Operation::ReleaseKept(release) = &command.operation
             && release.identity != self.account_of(credential_id)
         {
@@ -70,9 +69,6 @@ impl LeaderService {
         if let Some(rejection) = self.check_freeze_reserve(credential_id, command) {
             return Ok(Admission::Rejected(rejection));
         }
-        // The receipt reserves what the command adds to the usage, until the state includes it.
-        // For a transaction that arrives in a batch (`Grouping::Batched`), the quota on locks is
-        // left to the state machine, because the commands before it may release locks.
         let (command, receipt) = match payer {
             Some(payer) => {
                 let (charged, receipt) = self.charge(payer, command, grouping)?;

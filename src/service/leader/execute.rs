@@ -70,10 +70,8 @@ impl LeaderService {
     /// lease is queued, waits until the lease is granted or ends.
     ///
     /// The waiter is registered before the proposal, because the event that wakes it can arrive
-    /// before the proposal's outcome.
-    /// It has two ids, which differ only for a retry: that of the awaited lease, and the one in
-    /// this request. Dropping a waiter detaches its lease, which starts the grace period of a
-    /// disconnected client. `settle` unregisters it without that.
+    /// before the proposal's outcome. It has two ids, which differ only for a retry: that of the
+    /// awaited lease, and the one in this request.
     ///
     /// `estimate_ms` is the first estimate of the wait. A metric compares it with the actual wait.
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
@@ -192,9 +190,8 @@ impl LeaderService {
             slots.push(slot);
         }
 
-        // A latch is the leader's in-memory mutex for one lock. The batch's transactions queue
-        // behind read-modify-write transactions on the same locks, so that conflicts do not starve
-        // those.
+        // The batch's transactions queue behind read-modify-write transactions on the same locks,
+        // so that conflicts do not starve those.
         let _latch_guard = self.wait_for_latches(commands).await;
         let mut proposed = self.propose_in_order(admitted).await.into_iter();
 
@@ -301,9 +298,8 @@ impl LeaderService {
 
     /// Waits until the waiter is woken or detached, or this node can no longer serve it.
     ///
-    /// A waiter is attached while its client is presumed connected. A leader that regains its
-    /// quorum detaches all waiters and signals a leadership change, although it still serves. The
-    /// result is then `Detached`, and the caller attaches again.
+    /// A leader that regains its quorum detaches all waiters and signals a leadership change,
+    /// although it still serves. The result is then `Detached`, and the caller attaches again.
     ///
     /// `command` and `position` only describe the wait in its trace span.
     async fn wait(

@@ -150,9 +150,9 @@ impl LeaderService {
         }
     }
 
-    /// Sleeps until the next deadline, the next periodic `Advance` (the command that moves the
-    /// lease clock), or until an event with an earlier deadline wakes the timer. A wakeup is
-    /// delayed until `next_scan`, the earliest time for the caller's next scan of the deadlines.
+    /// Sleeps until the next deadline, the next periodic `Advance`, or until an event with an
+    /// earlier deadline wakes the timer. A wakeup is delayed until `next_scan`, the earliest time
+    /// for the caller's next scan of the deadlines.
     async fn sleep(
         &self,
         next_due: Option<LeaseTime>,

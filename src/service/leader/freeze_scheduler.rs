@@ -106,16 +106,13 @@ impl LeaderService {
             Some(plan) if self.access.can_see_schedule(credential_id, &plan) => plan,
             Some(_) | None => return Ok(ScheduleResponse::Removed { existed: false }),
         };
-        // Any caller but the creator needs the `force` permission, and the history records its
-        // name.
         let forced_by = self.access.permit_removal(credential_id, &plan)?;
 
-        // `lease_ids` lists every freeze of the schedule that may be active now. Lift them before
-        // deleting the record, so that a retry after a failure can still find them.
+        // Lift the freezes before deleting the record, so that a retry after a failure can still
+        // find them.
         for lease_id in plan.lease_ids(self.replicator.wall_ms()) {
             self.lift(lease_id, forced_by.as_deref()).await?;
         }
-        // A put without a value deletes the record.
         self.put(&key_of(id), None, RecordPrecondition::Anything).await?;
 
         tracing::info!(plan = id, covers = plan.covers.as_str(), "scheduled freeze removed");
@@ -165,7 +162,6 @@ impl LeaderService {
         if is_new && let Some(error) = self.check_schedule_limits(credential_id, &plan)? {
             return Ok(ScheduleResponse::Rejected(error));
         }
-        // The record must leave room for the last frozen window, which the scheduler adds later.
         let record_json = serde_json::to_string(&plan).unwrap_or_default();
         if record_json.len().saturating_add(LAST_WINDOW_BYTES) > RECORD_BYTES_MAX {
             return Ok(ScheduleResponse::Rejected(ScheduleError::TooLarge));
@@ -192,7 +188,6 @@ impl LeaderService {
 
         // The scheduler handles later windows. The current one is frozen before the response.
         self.changed_schedules.add(&plan.id);
-        // If its freeze is rejected, `activate` restores `former`, or deletes the new record.
         self.activate(&plan, former).await?;
         Ok(ScheduleResponse::Created)
     }
@@ -206,7 +201,6 @@ impl LeaderService {
         plan: &ScheduledFreeze,
     ) -> Result<Option<ScheduleError>, ServiceError> {
         // The last places are reserved for callers with the `force` permission on the frozen locks.
-        // `of_freeze` is the special lock name under which their freeze is stored.
         let frozen = plan.covers.of_freeze();
         let has_force = self
             .access

@@ -15,13 +15,10 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NOT_PARKED, ResponseBody, RpcResponse};
 
 impl LeaderService {
-    /// Acquires the latches, which are in-memory FIFO mutexes per lock, and proposes the
-    /// transaction if its preconditions hold. Otherwise the response contains the current state,
-    /// and the latches are usually parked: they stay held for a short time, until the caller
-    /// retries with their `latch_id`.
-    ///
-    /// A transaction without writes is served as a linearizable read (P6 in
-    /// `docs/guarantees.md`) and creates no log entry.
+    /// Acquires the latches, and proposes the transaction if its preconditions hold. Otherwise the
+    /// response contains the current state, and the latches are usually parked until the caller
+    /// retries with their `latch_id`. A transaction without writes is served as a linearizable read
+    /// (P6 in `docs/guarantees.md`) and creates no log entry.
     pub(super) async fn execute_latched(
         &self,
         credential_id: Option<&str>,

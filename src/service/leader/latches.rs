@@ -187,8 +187,7 @@ impl LatchManager {
             sleep(timeout).await;
             let Some(guard) = latches.resume(id) else { return };
 
-            // A barrier is valid only for transactions that arrived before it started. Moments come
-            // from a counter that orders these events.
+            // A barrier is valid only for transactions that arrived before it started.
             let started_at = latches.next_moment();
             if read_barrier.await {
                 latches.record_barrier(&guard, started_at);

@@ -125,16 +125,12 @@ impl LeaderService {
             expiry_timer: ExpiryTimer::default(),
             latches: LatchManager::default(),
             proposed_locks: Semaphore::new(execute::PROPOSED_LOCKS_MAX),
-            // Requests take turns to propose an `Advance` of the lease clock, because one such
-            // entry expires many leases.
             advance_mutex: Mutex::default(),
             membership_mutex: Mutex::default(),
             credential_mutex: Mutex::default(),
             schedule_mutex: Mutex::default(),
             changed_schedules: ChangedSchedules::default(),
-            // The Redis protocol later registers its handler for queries about connected clients.
             client_query: OnceLock::new(),
-            // The state for fetching the signing keys of JWT issuers.
             key_refresh: KeyRefresh::default(),
         }
     }
@@ -190,7 +186,6 @@ impl LeaderService {
                 Box::pin(self.force_release(credential_id, command)).await
             }
             RpcRequest::Propose(command) => {
-                // A transaction queues behind read-modify-write transactions on the same locks.
                 let _latch_guard = self.wait_for_latches(std::slice::from_ref(command)).await;
                 self.admit_and_execute(credential_id, command).await
             }
@@ -201,7 +196,6 @@ impl LeaderService {
                 Box::pin(self.execute_latched(credential_id, *latch_id, command)).await
             }
             RpcRequest::Read(query) => Box::pin(self.read(query)).await,
-            // The log index that a node must have applied to have every acknowledged write.
             RpcRequest::Position => Box::pin(self.position()).await,
             RpcRequest::TransferLeader(target) => Box::pin(self.transfer_leader(*target)).await,
             RpcRequest::Members(change) => Box::pin(self.members(change.clone())).await,

@@ -172,8 +172,6 @@ impl Drop for Waiter<'_> {
     /// gone, and the lease is detached: it keeps its queue position only for a grace period.
     fn drop(&mut self) {
         let lease_id = self.lease_id;
-        // A closed connection is recorded by the lease id in the request. For a retry, that differs
-        // from `lease_id`, the lease of the original request for which it waits.
         // The entry is `false` from the registration until the gateway reports a close.
         let is_closed = self.waiters.table().is_closed.remove(&self.request_lease_id) == Some(true);
         let was_last = self.waiters.remove(lease_id, self.key);
@@ -189,7 +187,6 @@ impl Drop for Waiter<'_> {
         } else {
             Operation::Detach { lease_id }
         };
-        // `propose_detached` does not wait for the outcome, and keeps the order of proposals.
         self.replicator.propose_detached(detach.into());
 
         // Another request may have registered and attached just before the detach. Attach again so

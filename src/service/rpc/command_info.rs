@@ -93,10 +93,8 @@ const ACQUIRE: Option<Action> = Some(Action::Acquire);
 impl<'a> CommandInfo<'a> {
     /// Classifies a command: its name in traces and, unless `action` is set, in the audit log; its
     /// permission (`None` for internal commands); and whether it may be sent again after a lost
-    /// response.
-    /// `RetryPolicy::Never` is for a command whose delayed duplicate could undo a later change.
-    /// A command has the strictest [`DisconnectPolicy`] unless it states another one. `by_id` makes
-    /// it idempotent, and lets it continue after its client has disconnected.
+    /// response. A command has the strictest [`DisconnectPolicy`] unless it states another one.
+    /// `by_id` makes it idempotent, and lets it continue after its client has disconnected.
     /// Commands that only keep a lease or a wait alive are audited only if they are denied.
     /// `rejected_action` names the command in the audit line of a rejection. `other_bytes` counts
     /// the strings and values that no other field covers, to estimate the size in the log.
@@ -182,14 +180,11 @@ impl<'a> CommandInfo<'a> {
     }
 
     /// Classifies an acquire, which may be for several locks.
-    /// With `DisconnectPolicy::Stop`, it is not sent once its client has disconnected. A copy that
-    /// is already on its way may still be applied, because it harms no other holder.
     fn acquire(acquire: &'a Acquire) -> Self {
         // All leases of an acquire are granted together, so the first stands for all when the
         // request waits or is resumed.
         let lease_id = acquire.claims().first().map(|claim| claim.lease_id);
         let info = Self {
-            // The name of the action in the audit line of a rejection.
             rejected_action: Some("acquire"),
             disconnect: DisconnectPolicy::Stop,
             grows_state: true,
@@ -199,15 +194,14 @@ impl<'a> CommandInfo<'a> {
             metadata: Some(&acquire.metadata),
             ..Self::new("acquire", ACQUIRE, retry_of_acquire(lease_id, acquire.request_id))
         };
-        // A plain acquire has one lock and no extras, such as options or a named holder.
         if let Some(claim) = acquire.plain_claim() {
             return Self { lock: Some(&claim.name), ..info };
         }
 
-        // The label is the name in traces. A single lock with extras gets this label too.
+        // A single lock with extras gets this label too.
         let info = Self { label: "acquire-many", claims: acquire.claims(), ..info };
-        // A freeze is an acquire of a reserved lock name, and has its own action in the audit log.
-        // The extras do not include the name, so they cannot show whether the acquire is a freeze.
+        // A freeze has its own action in the audit log. The extras do not include the lock name, so
+        // they cannot show whether the acquire is a freeze.
         match &acquire.extras {
             Some(extras) => info.with_extras(extras, acquire.is_freeze()),
             None => info,
@@ -216,9 +210,6 @@ impl<'a> CommandInfo<'a> {
 
     /// Adds what follows from the optional parts of an acquire: the action in the audit log, the
     /// reasons that require the `force` permission, the size in bytes, and whether it waits.
-    /// With `StopInFlight`, the leader rejects a copy that was delayed between the nodes.
-    /// `affected_holder` is set if a new TTL can end all locks of that holder, so that the caller
-    /// needs a permission on each of them.
     fn with_extras(mut self, extras: &'a AcquireExtras, is_freeze: bool) -> Self {
         if is_freeze {
             self.action = "freeze";
@@ -251,11 +242,8 @@ impl<'a> CommandInfo<'a> {
         }
 
         let Some(holder) = &extras.holder else { return self };
-        // A nested `oarlock run` sends the lease ids of the commands that enclose it.
         self.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
-        // A persistent lease belongs to the holder's name, and outlives the client.
         if let LeaseKind::Persistent { ttl, is_background } = holder.kind {
-            // The holder's name deduplicates the command, even without a request id.
             self.retry = RetryPolicy::Idempotent;
             // A late copy could change the TTL or the lease of the next job with that name.
             self.disconnect = DisconnectPolicy::StopInFlight;
@@ -391,7 +379,6 @@ impl<'a> CommandInfo<'a> {
         };
 
         let info = Self {
-            // The audit log records a rejection under this name.
             rejected_action: Some("transact"),
             disconnect: DisconnectPolicy::of_txn(txn),
             grows_state: writes_payload,

@@ -245,7 +245,6 @@ impl<'a> RequestInfo<'a> {
             // A duplicate of a creation would conflict with the credential that it has created.
             CredentialRequest::Create { rights, first, .. } => {
                 let mut info = Self::credential_change("create-token", Effect::Write);
-                // No credential exists yet that could authorize the first administrator.
                 if *first {
                     info.permission = RequiredPermission::FirstCredential;
                 }
@@ -259,12 +258,10 @@ impl<'a> RequestInfo<'a> {
                     info
                 }
             }
-            // A workload, such as a CI job, authenticates with a JWT instead of an access token.
             CredentialRequest::CreateForWorkload(_) => {
                 Self::credential_change("create-token", Effect::Write)
                     .since_cluster_level(LEVEL_OF_WORKLOADS)
             }
-            // This credential also accepts the workload's JWTs for some time after their expiry.
             CredentialRequest::CreateForExtendedWorkload { .. } => {
                 Self::credential_change("create-token", Effect::Write)
                     .since_cluster_level(LEVEL_OF_EXTENDED_JWTS)
@@ -304,9 +301,8 @@ impl<'a> RequestInfo<'a> {
         Self::new(action, RequiredPermission::ManageCredentials, effect).audited()
     }
 
-    /// Classifies a change of scheduled freezes, which is always audited. `since_cluster_level`
-    /// gives the feature level that all nodes must have reached. A freeze is an acquire with
-    /// options, so every schedule needs at least `LEVEL_OF_OPTIONS`.
+    /// Classifies a change of scheduled freezes, which is always audited. A freeze is an acquire
+    /// with options, so every schedule needs at least `LEVEL_OF_OPTIONS`.
     fn schedules(change: &'a ScheduleRequest) -> Self {
         use RequiredPermission::{AnyLock, Freeze};
 

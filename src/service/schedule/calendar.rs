@@ -169,12 +169,10 @@ impl Recurrence {
     fn unix_ms(&self, date: Date, time: Time, edge: Edge) -> Option<u64> {
         let local = self.zone.to_ambiguous_timestamp(date.to_datetime(time));
         let timestamp = match local.offset() {
-            // A time in the skipped hour becomes the moment of the transition.
             AmbiguousOffset::Gap { .. } => {
                 let before_transition = local.earlier().ok()?;
                 self.zone.following(before_transition).next()?.timestamp()
             }
-            // In the repeated hour, choose the occurrence that gives the longer window.
             AmbiguousOffset::Fold { .. } if edge == Edge::End => local.later().ok()?,
             AmbiguousOffset::Fold { .. } | AmbiguousOffset::Unambiguous { .. } => {
                 local.earlier().ok()?

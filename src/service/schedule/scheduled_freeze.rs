@@ -203,8 +203,7 @@ impl ScheduledFreeze {
     fn own_step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<SchedulerStep> {
         // Find the active freeze. It may not be that of `last`, because a previous leader may have
         // failed after creating the freeze and before recording it. For a weekly window, a second
-        // `Begin` finds that freeze and records it. The fallback window is the one that a leader
-        // freezes if it cannot evaluate the schedule.
+        // `Begin` finds that freeze and records it.
         let one_time_window = self.one_time_window();
         let mut candidates =
             self.last.or(one_time_window).into_iter().chain(self.fallback_window());

@@ -8,7 +8,6 @@ use oarlock_core::outcome::{EndReason, Outcome, Rejection};
 /// Returns the label of an outcome. For a rejection, this is the label of its reason.
 pub(crate) fn outcome(outcome: &Outcome) -> &'static str {
     match outcome {
-        // `DetachedSome` is a `DetachAll` that has left waiters for the next such command.
         Outcome::Done | Outcome::DetachedSome => "done",
         Outcome::Granted(_) => "granted",
         Outcome::Queued(_) | Outcome::QueuedInBackground(_) => "queued",

@@ -59,7 +59,6 @@ impl UsageReport {
         let identities = known_identities(replicator, &credentials.index, only_name);
 
         let schedule_count = access.schedules().count();
-        // `fills` returns each cluster-wide limit, such as that on leases, with its current usage.
         let utilization = replicator.with_machine(Machine::fills);
         // Some capacity for freezes is reserved, so the limits are higher with the `force`
         // permission.
@@ -142,7 +141,6 @@ impl KnownIdentity<'_> {
         limits: &BTreeMap<Resource, LimitUsage>,
     ) {
         for (resource, usage) in usage_by_resource {
-            // Each credential has its own quotas, and the identity can use the most generous one.
             usage.quota = self.highest_quota(*resource);
 
             // These get no available amount. Build numbers are evicted instead of rejected at their

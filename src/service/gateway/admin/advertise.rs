@@ -78,7 +78,6 @@ impl Service {
                 );
             }
 
-            // An address change is sent as a join request without a secret.
             let join = JoinRequest {
                 token: JoinToken {
                     cluster_id: status.cluster_id.unwrap_or_default(),

@@ -23,7 +23,7 @@ impl Service {
         context: &RequestContext,
         mut schedule: ScheduledFreeze,
     ) -> Result<Result<(ScheduledFreeze, ScheduleStatus), ScheduleError>, ServiceError> {
-        // Serialization cannot fail. `covers` is the lock name or prefix to freeze.
+        // Serialization cannot fail.
         let plan = serde_json::to_string(&schedule).unwrap_or_default();
         let covers = schedule.covers.clone();
         // A schedule with a holder name can replace an earlier one. That needs a higher feature

@@ -94,10 +94,8 @@ impl Service {
             lease_now: self.replicator.lease_now(),
             staleness: self.replicator.staleness(),
             calls_waiting: calls_waiting.used,
-            // Scheduled freezes that should be active by now, but were never created.
             freezes_missing: self.missing_freezes(),
             ready: self.readiness().is_ok(),
-            // The alarms that block grants.
             stoppages: if leadership.serving_here { self.leader.alarms() } else { Vec::new() },
             // The usage of each limit. "answers" counts the entries of the deduplication table, and
             // "builds" the locks that store the build number of their latest deployment.

@@ -181,8 +181,6 @@ impl Service {
             return Ok(Err(error));
         }
 
-        // The client expects its next request to this node to see the change. The wait is bounded,
-        // and its timeout is no error, because the change is committed.
         self.wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
         Ok(Ok((id, token)))
     }
@@ -232,8 +230,7 @@ fn create_request(
         let quotas = quotas.set().collect();
         let workload = Box::new(WorkloadRequest { name, conditions, rights, ttl_ms, quotas });
 
-        // An extension keeps a JWT valid beyond its expiry. Without one, the request keeps the form
-        // that release 0.3.0 decodes.
+        // Without an extension, the request keeps the form that release 0.3.0 decodes.
         return match extension_ms {
             0 => CredentialRequest::CreateForWorkload(workload),
             jwt_extension_ms => {

@@ -72,7 +72,6 @@ impl AuditGuard<'_> {
             Err(error) if self.subject.is_audited || error.is_denial() => {
                 self.report(CallEnd::Failed(error));
             }
-            // Renewals and reads are reported only when they are denied.
             Ok(_) | Err(_) => {}
         }
     }
@@ -274,8 +273,6 @@ impl Service {
         // Without a listener, there is no audit log.
         let Some(listener) = self.call_listener.get() else { return };
 
-        // A denied client must not flood the log, so `budget` tells the listener whether the caller
-        // has exceeded its rate of such lines.
         let end = CallEnd::Failed(error);
         let budget = charge(caller, end);
         listener(&AuditedCall {
@@ -305,7 +302,6 @@ fn charge(caller: &Caller, end: CallEnd<'_>) -> AuditBudget {
     // A change always gets its line. Otherwise a client could hide one behind a flood of requests.
     let is_limited = changed_nothing(end);
 
-    // Without an account to charge, the audit log itself limits the rate.
     let Some(account) = caller.account() else {
         return if is_limited { AuditBudget::Unauthenticated } else { AuditBudget::Within };
     };

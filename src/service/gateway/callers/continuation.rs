@@ -68,7 +68,6 @@ impl Service {
         request: RpcRequest,
     ) -> Result<RpcRequest, ServiceError> {
         let caller = &context.caller;
-        // Only a caller with a JWT that is no longer fully valid has a restriction.
         let Some(restriction) = caller.restriction() else { return Ok(request) };
 
         // A request that is allowed in any state, such as a renewal by lease id, need not wait for
@@ -77,15 +76,12 @@ impl Service {
             return Ok(request);
         }
 
-        // The verdict depends on what the JWT's run (its CI job or pod) holds. A stale state may
-        // lack the run's lease, or still show it after another run has taken the name.
+        // The verdict depends on what the JWT's run holds. A stale state may lack the run's lease,
+        // or still show it after another run has taken the name.
         self.catch_up_within(context).await?;
 
-        // A follower's lease clock stands still between log entries. An edit of a lease states its
-        // new end relative to the leader's clock, so for an edit the time is read from the leader.
         let now = self.lease_time_for(context, &request).await?;
         match self.verdict(caller, &request, now) {
-            // `AllowNow` holds only for the latest state, which this node has after the catch-up.
             Verdict::Allow | Verdict::AllowNow => Ok(request),
             // The state can still change, so the request is replaced by a form that is safe even
             // then, such as an attach instead of an acquire.
@@ -120,7 +116,6 @@ impl Service {
         has_id: impl Fn(&Payload) -> bool,
     ) -> Result<Option<RequestContext>, ServiceError> {
         let caller = &context.caller;
-        // Only a caller with a JWT that is no longer fully valid has a restriction.
         let Some(restriction) = caller.restriction() else { return Ok(Some(context.clone())) };
         let Some(jwt) = caller.jwt() else { return Ok(Some(context.clone())) };
 

@@ -107,8 +107,8 @@ impl Service {
             None => Box::pin(self.poll_clocks_for_first_jwt()).await?,
         };
 
-        // A restriction, such as expiry, limits a JWT to continuing running work. Reject the JWT if
-        // it is too old even for that, by the earliest possible time.
+        // Reject the JWT if it is too old even to continue running work, by the earliest possible
+        // time.
         let mut restriction = jwt.restriction_at(now.earliest_ms);
         if let Some(reason) = restriction
             && now.earliest_ms >= jwt.continues_until_ms()

@@ -138,8 +138,6 @@ impl Service {
         if retry != RetryPolicy::Idempotent {
             return None;
         }
-        // The leader holds back a burst of acquires with many locks, so that other commands can
-        // overtake them. The rest of the batch would have to wait with such an acquire.
         if large_acquire_size(command).is_some() {
             return None;
         }
@@ -147,7 +145,6 @@ impl Service {
         if context.caller.can_only_continue() {
             return None;
         }
-        // A leader of an earlier release skips some checks for the commands of a batch.
         if !is_checked_in_batch(request, |level| self.is_at_level(level)) {
             return None;
         }

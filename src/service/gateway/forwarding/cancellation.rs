@@ -103,7 +103,6 @@ impl<'a> Cancellable<'a> {
     }
 
     /// Counts and logs the locks that may have been granted to a disconnected client.
-    /// `response` is `None` if the result is not available, and any acquire may have succeeded.
     pub(crate) fn count(
         &self,
         request: &RpcRequest,

@@ -181,7 +181,6 @@ impl PendingRequest<'_> {
     /// is resumed: the next attempt attaches to its lease id, to find out whether it was applied.
     /// Returns `None` if a different leader in a later term does not have that lease. The acquire
     /// was then never applied, and must be sent again.
-    /// `sent_to` is the node that has responded, or `None` for this node.
     fn on_response(
         &mut self,
         response: RpcResponse,
@@ -200,7 +199,6 @@ impl PendingRequest<'_> {
             response.body,
             ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseUnknown))
         );
-        // `resumed` has the original acquire while an attach is sent in its place.
         let Some(acquire) = self.resumed.take_if(|_| is_lease_unknown) else {
             return Some(self.after_ambiguous_attempt(response, may_still_arrive));
         };
@@ -410,9 +408,6 @@ impl Service {
             request,
             has_ended: false,
             credential_id: caller.id(),
-            // The attempts fill in the rest: whether one is under way, when the client was last
-            // seen connected, which attempt has lost its response, and the original acquire while a
-            // retry attaches to its lease.
             is_in_flight: false,
             connected_at: None,
             ambiguous: None,
@@ -579,7 +574,6 @@ impl Service {
 
             match result {
                 Ok(response) => {
-                    // `None` means that an earlier attempt was never applied, and is sent again.
                     if let Some(result) = pending.on_response(response, term, sent_to) {
                         return result;
                     }

@@ -249,9 +249,8 @@ impl Service {
     /// An error of the closure is returned immediately. The result has the closure's value and, if
     /// the writes have acquired keys, the lowest of their fencing tokens (`first_token`).
     ///
-    /// After a conflict, the leader keeps the keys latched ("parked"), which makes other writers
-    /// wait until the next commit, or until the latches time out. A closure that only renews TTLs
-    /// may use more keys than fit into one transaction, and is then committed in parts.
+    /// A closure that only renews TTLs may use more keys than fit into one transaction, and is then
+    /// committed in parts.
     pub async fn compute<T, F: Future<Output = Result<TxnDecision<T>, ServiceError>>>(
         &self,
         context: &RequestContext,
@@ -268,7 +267,6 @@ impl Service {
         let query = typed::keys(names.iter().cloned().collect());
         let (response, _age) = self.read_stale(&context.caller, query).await?;
         let mut keys = Arc::new(as_snapshot(names.clone(), response, ReadFreshness::Any));
-        // `progress.failed` turns an error into "unknown" once a part of a renewal is committed.
         let mut progress = Progress::default();
         loop {
             let is_current = keys.age == ReadFreshness::Current;
@@ -290,8 +288,6 @@ impl Service {
                     }
                 }
                 TxnDecision::Done(value, writes) | TxnDecision::Renews(value, writes) => {
-                    // Keys that did not influence the result need no precondition, and do not count
-                    // towards the size limit of a transaction.
                     for name in &writes.unused {
                         names.remove(name);
                         Arc::make_mut(&mut keys).views.remove(name);
@@ -339,10 +335,6 @@ impl Service {
 
     /// Proposes writes in one transaction, on the precondition that all keys are unchanged.
     /// After `Conflict(None)`, the caller must read the keys again. `Conflict(Some(_))` has them.
-    ///
-    /// A latch is a mutex on a key at the leader, which lets competing transactions take turns.
-    /// After a conflict, the leader usually parks the latches: it keeps them for the retry that
-    /// presents their id.
     async fn commit(
         &self,
         context: &RequestContext,
@@ -371,8 +363,7 @@ impl Service {
                 progress.latch_id = presents_id.then_some(id);
                 // The views follow the order of the operations, which start with the keys read.
                 let views = keys.views.keys().cloned().zip(views).collect();
-                // The leader returns `NOT_PARKED` only after a quorum has confirmed its state, so
-                // those views are linearizable. Other views may come from a deposed leader.
+                // Views with any other id than `NOT_PARKED` may come from a deposed leader.
                 let age =
                     if id == NOT_PARKED { ReadFreshness::Current } else { ReadFreshness::Leader };
                 Some(KeySnapshot { views, now: response.now, age })
@@ -429,7 +420,6 @@ impl Service {
                 let writes = WriteSet { by_name: part.clone(), ..WriteSet::default() };
                 match self.commit(context, &expected, writes, progress).await? {
                     Commit::Applied { .. } => break,
-                    // The leader has latched the keys, and has returned their current state.
                     Commit::Conflict(Some(latched)) => expected = latched,
                     failure @ (Commit::Conflict(None) | Commit::Rejected(_)) => return Ok(failure),
                 }
@@ -575,8 +565,6 @@ fn renewal_status(
                 RenewalStatus::Outdated
             }
         }
-        // Another client has deleted or replaced the key, which would have discarded the TTL
-        // anyway.
         Some(KeyView::Held { .. } | KeyView::Free) if cannot_have_expired => {
             RenewalStatus::Superseded
         }
@@ -628,7 +616,6 @@ fn as_command(keys: &KeySnapshot, mut writes: WriteSet) -> Command {
             KeyView::Held { token, version, .. } => {
                 Precondition::Seen { token: *token, version: *version }
             }
-            // Unavailable without a payload: held by a native client, waited for, closed or frozen.
             KeyView::Other(_) => Precondition::Other,
         };
         let mutation = writes.by_name.remove(name).unwrap_or(Mutation::Nothing);
@@ -643,8 +630,6 @@ fn as_command(keys: &KeySnapshot, mut writes: WriteSet) -> Command {
         ops.push(TxnOp { name, precondition, mutation });
     }
 
-    // `messages` are publish/subscribe messages, which the transaction publishes with its writes.
-    // New grants end together with the named holder `bound_to`, if there is one.
     Txn { ops, messages: writes.messages, holder: writes.bound_to.map(Box::new) }.into()
 }
 

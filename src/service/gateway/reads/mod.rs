@@ -310,7 +310,6 @@ impl Service {
             }
             HistoryScope::Prefix(prefix) => match self.visible_prefixes(caller, prefix)? {
                 Some(prefixes) => prefixes.into_iter().map(HistoryScope::Prefix).collect(),
-                // The caller may inspect the whole prefix.
                 None => vec![scope],
             },
         };

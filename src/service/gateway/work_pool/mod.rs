@@ -314,7 +314,6 @@ impl Work<'_> {
         });
 
         if let Err(error) = self.pool.threads.submit(&self.payer.tenant, length, job) {
-            // Clients retry immediately, which would keep a runtime thread busy.
             sleep(REJECTION_DELAY).await;
             return Err(error);
         }

@@ -91,8 +91,8 @@ impl PoolThreads {
             state.unstarted_threads -= 1;
         }
 
-        // A tenant is an identity, or an anonymous connection. Each has its own bounded queues, so
-        // a flood of jobs is rejected for that tenant only.
+        // Each tenant has its own bounded queues, so a flood of jobs is rejected for that tenant
+        // only.
         let queue = state.queue_of(tenant);
         let jobs = match length {
             JobLength::Short => &mut queue.short,
@@ -110,8 +110,7 @@ impl PoolThreads {
         }
         jobs.push_back(job);
 
-        // A thread runs jobs until none is left, which is called a shift. If all threads are busy,
-        // one of them takes this job before its shift ends.
+        // If all threads are busy, one of them takes this job before its shift ends.
         let Some(worker) = state.idle_threads.pop() else { return Ok(()) };
         drop(state);
 

@@ -74,7 +74,6 @@ impl LongLivedCredentials {
                 report.left_s.push((name.clone(), seconds(expires_at) - seconds(now)));
             }
         }
-        // Each name becomes a metric series, so only the earliest expiries are reported.
         report.left_s.sort_by_key(|(_, left_s)| *left_s);
         report.left_s.truncate(NAMES_MAX);
         report

@@ -163,7 +163,7 @@ impl<'a> UnverifiedJwt<'a> {
         conditions: &JwtConditions,
     ) -> Result<VerifiedJwt, JwtError> {
         // The signature comes first, because the errors below quote claims, which anyone could have
-        // written until it is verified. A retired key is one that the issuer no longer publishes.
+        // written until it is verified.
         let key_retired_at_ms = self.check_signature(issuer, &conditions.issuer)?;
 
         // `iss` and `exp` are required, and `nbf` is optional.

@@ -74,7 +74,6 @@ impl LeaderService {
         request: &IdentitiesRequest,
     ) -> Result<Plan, CredentialError> {
         let stored = BTreeMap::from_iter(all_identities(self.replicator.as_ref()));
-        // `latest` also includes the credentials of a snapshot that was just installed.
         let credentials = self.access.credentials.latest();
         let by_name = CredentialsByName::of(&credentials.index);
 
@@ -97,8 +96,6 @@ impl LeaderService {
             return Err(CredentialError::LastAdmin);
         }
 
-        // JWT credentials need a known issuer and an audience of their own, and cannot be
-        // administrators. A dry run assumes the issuers that will be added before the real run.
         check_workloads(&credentials, &plan.written, &plan.revoked_ids, request.assumed_issuers())
             .map_err(CredentialError::Invalid)?;
 

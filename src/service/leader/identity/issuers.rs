@@ -68,8 +68,7 @@ impl LeaderService {
         } else if let Some(previous) = &previous
             && previous.url == issuer.url
         {
-            // This is still the same issuer. `record_fetch` retires the keys that it no longer
-            // publishes: for a while, their JWTs can continue running work, but start none.
+            // This is still the same issuer.
             issuer.keys.clone_from(&previous.keys);
         }
 
@@ -102,7 +101,6 @@ impl LeaderService {
         let dependents = credentials.index.all().filter(|credential| {
             credential.jwt_conditions().is_some_and(|conditions| conditions.issuer == name)
         });
-        // The error lists only the first few.
         let dependent_ids: Vec<String> =
             dependents.take(NAMES_MAX).map(|credential| credential.id.clone()).collect();
         if !dependent_ids.is_empty() {

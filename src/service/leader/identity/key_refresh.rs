@@ -107,7 +107,6 @@ impl LeaderService {
                 _ = scans.tick() => self.issuers_due(),
             };
 
-            // A demand asks for a fetch ahead of time, because a JWT had an unknown key.
             let demands = demands_rx.borrow_and_update();
             for (name, demand) in demands.iter() {
                 if !demand.is_finished {
@@ -132,9 +131,8 @@ impl LeaderService {
         due.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Fetches and stores the keys of one issuer, and finishes its demand, which is a request for
-    /// an early fetch because a JWT had an unknown key. Returns the name, which tells the caller
-    /// which of its concurrent fetches has ended.
+    /// Fetches and stores the keys of one issuer, and finishes its demand. Returns the name, which
+    /// tells the caller which of its concurrent fetches has ended.
     async fn refresh_issuer(&self, name: String) -> String {
         // The issuer may have been removed, or given fixed keys, since the fetch was demanded.
         let mut has_failed = false;
@@ -144,7 +142,7 @@ impl LeaderService {
             let published = self.fetch_keys(&issuer).await;
             has_failed = published.is_err();
             // A failure is stored too: the issuer keeps its keys, and the recorded error makes the
-            // periodic scan retry. `exclusively` serializes changes of credentials and issuers.
+            // periodic scan retry.
             if let Err(error) = self.exclusively(self.store_keys(&name, &issuer, published)).await {
                 tracing::warn!(issuer = name, %error, "cannot store the keys of an issuer");
                 has_failed = true;

@@ -86,8 +86,6 @@ impl LeaderService {
         if !is_first && let Err(reason) = self.inherit_settings(&mut credential) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
         }
-        // A JWT credential needs a known issuer and an audience of its own, and cannot be an
-        // administrator. The empty lists say that nothing is revoked, and no issuer is added.
         let written = std::slice::from_ref(&credential);
         if let Err(reason) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
@@ -174,8 +172,7 @@ impl LeaderService {
     }
 
     pub(crate) async fn delete_credential(&self, id: &str) -> Result<(), ServiceError> {
-        // Overwrite the record first. Nodes of older releases detect a change in a snapshot only by
-        // the record revision, which a deletion does not advance.
+        // Overwrite the record first.
         let key = format!("{RECORDS}{id}");
         self.put(&key, Some(REVOKED), RecordPrecondition::Anything).await?;
         tracing::info!(audit = true, id, "token revoked");
@@ -253,8 +250,7 @@ fn build_credential(request: CredentialRequest, now: LeaseTime) -> Option<Creden
             };
             Some(Credential { id, name, proof, rights, expires_at, quotas, jwt_extension_ms: 0 })
         }
-        // A workload authenticates with JWTs. The extension keeps them valid after their `exp`,
-        // and is 0 in the first form.
+        // The extension is 0 in the first form.
         CredentialRequest::CreateForWorkload(workload) => build_workload(*workload, 0, now),
         CredentialRequest::CreateForExtendedWorkload { workload, jwt_extension_ms } => {
             build_workload(*workload, jwt_extension_ms, now)

@@ -30,8 +30,7 @@ impl LeaderService {
         join: JoinRequest,
         status: &ClusterStatus,
     ) -> Result<MembershipResponse, ServiceError> {
-        // An address change is sent as a join request without a secret, in which the instance id
-        // identifies the member. Any other sender gets the error for an invalid join token.
+        // A sender that is no member gets the error for an invalid join token.
         let Some(member) = find_member(&join, status) else {
             return Ok(MembershipResponse::Rejected(MembershipError::Token(
                 JoinTokenError::Unknown,

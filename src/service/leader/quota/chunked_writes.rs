@@ -44,7 +44,6 @@ impl LeaderService {
             return Ok(None);
         }
         let Some(quota) = identity.quota(resource) else { return Ok(None) };
-        // The factor is 1, except for a write of Terraform state by the holder of its lock.
         let bytes_max = u64::from(quota) * u64::from(quota_factor);
 
         // `in_flight` is what concurrent commands have reserved, which the state does not show yet.

@@ -137,9 +137,6 @@ impl LeaderService {
             return Ok((command.clone(), Receipt::default()));
         }
 
-        // The holder of a Terraform lock has higher quotas on locks and payload bytes while it
-        // writes its state, because a rejected write would lose the record of changed
-        // infrastructure.
         let quota_factor = self.quota_factor(payer.account.id, command);
         let leases_max = payer.account.leases_max.map(|quota| quota.saturating_mul(quota_factor));
 
@@ -180,9 +177,7 @@ impl LeaderService {
     /// Checks what a command would add against the identity's shares, and against the quotas that the
     /// state machine does not know.
     ///
-    /// A share is the part of a cluster-wide limit that one identity may use, so that some is left
-    /// for the others. `quota_factor` multiplies the payload quota. It is 1, except for a write of
-    /// Terraform state by the holder of its lock.
+    /// `quota_factor` multiplies the payload quota.
     fn check_demand(
         &self,
         identity: &Identity,
@@ -212,9 +207,7 @@ impl LeaderService {
         }
 
         // Payload bytes and freezes stay reserved until the command is applied. Otherwise
-        // concurrent commands could exceed a quota together. The receipt holds the reservations.
-        // A value that is written in chunks may use twice the quota, because its old and new chunks
-        // exist together during the upload. Any other write is reserved by the ordinary rule.
+        // concurrent commands could exceed a quota together.
         let bytes = Increase {
             resource: Resource::PayloadBytes,
             amount: demand.payload_bytes,
@@ -318,8 +311,7 @@ fn check_stored_shares(
 }
 
 /// Reserves an increase if it fits into the identity's quota and its share of the cluster-wide
-/// limit, together with the identity's other commands in flight. `quota_factor` is 1, except while
-/// the holder of a Terraform lock writes its state, which a rejection would lose.
+/// limit, together with the identity's other commands in flight.
 fn reserve(identity: &Identity, increase: &Increase) -> Result<Charge, ServiceError> {
     let Increase { resource, amount, account_used, mut cluster_usage, quota_factor } = *increase;
 

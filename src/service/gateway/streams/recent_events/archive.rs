@@ -155,7 +155,7 @@ fn sample(events: &[Event]) -> Vec<Sample<'_>> {
 
 /// Returns busy prefixes that together cover at least half of the samples, each with the last
 /// revision to evict. Longer prefixes are chosen first, so `teams/shop/` is evicted rather than
-/// `teams/`. A sample is the key and the revision of an event.
+/// `teams/`.
 fn busy_prefixes(mut samples: Vec<Sample<'_>>) -> Vec<(Vec<u8>, u64)> {
     samples.sort_unstable();
     let remaining_max = samples.len() / 2;

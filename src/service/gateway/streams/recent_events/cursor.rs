@@ -22,14 +22,12 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Registers a reader of the events from `from_revision` on that match one of `interests`. An
-    /// interest is a lock name, a channel, or a prefix of either.
+    /// Registers a reader of the events from `from_revision` on that match one of `interests`.
     pub(super) fn open(
         shared_buffer: Arc<Mutex<Buffer>>,
         from_revision: u64,
         interests: impl IntoIterator<Item = Interest>,
     ) -> Self {
-        // The value counts how often an interest was added.
         let interests: BTreeMap<_, _> =
             interests.into_iter().map(|interest| (interest, 1)).collect();
         let wake = Arc::<Notify>::default();
