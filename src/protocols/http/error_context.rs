@@ -104,8 +104,8 @@ impl App {
         let typical_ms =
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
         let estimate_ms = if context.is_reserved {
-            // A reservation is a lease that needs no renewals. Typical hold times do not predict
-            // its length, so use its deadline. `typical_ms(None)` adds only the waiters ahead.
+            // Typical hold times do not predict the length of a reservation, so use its deadline.
+            // `typical_ms(None)` adds only the waiters ahead.
             let deadline = first_holder.and_then(|holder| holder.deadline);
             let reserved_ms = translate::remaining(deadline, now);
             reserved_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))
@@ -135,7 +135,6 @@ impl App {
         contention: &Contention,
         now: LeaseTime,
     ) -> ApiError {
-        // These are the lock's recent grants, latest first.
         let grants = self.service.grants_before(holder, &contention.name).await;
         let last_grant =
             grants.iter().find(|grant| holder_fields::belongs_to(&grant.metadata, holder));

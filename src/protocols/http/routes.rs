@@ -59,9 +59,6 @@ pub(super) fn routes() -> Vec<(Route, Methods, Summaries)> {
 }
 
 /// Locks, leases, named holders and sessions.
-///
-/// `except` requires other permissions for some methods. `upkeep` marks renewals and releases, and
-/// `acquire` marks acquires, because the rate quota has exemptions for both.
 #[rustfmt::skip]
 fn lock_routes() -> Vec<(Route, Methods, Summaries)> {
     let fast_op = |operation| move |request: ApiRequest| dispatch_routed(operation, request);
@@ -152,9 +149,6 @@ fn failure_routes() -> Vec<(Route, Methods, Summaries)> {
 }
 
 /// Freezes, values, and queries about locks and the caller.
-///
-/// Each route names the actions that permit it: `PROBE` is inspect or acquire, and `HOLD` is
-/// acquire. `except` sets other actions for single methods.
 #[rustfmt::skip]
 fn data_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
@@ -291,8 +285,7 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
             &[("GET", "List access tokens, without their secrets"), ("POST", "Create an access token")],
         ),
         // Public, because no administrator exists yet. The handler accepts only local users of the
-        // node's host. `for_administration` restricts the route to the administration listener, if
-        // the node has one, as `ADMINISTER` does for the other routes.
+        // node's host.
         (
             Route::new("/v1/tokens/init", &[]).for_administration(),
             post(tokens::init),
@@ -321,10 +314,7 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
     ]
 }
 
-/// Probes, metrics and static content. A route without actions (`&[]`) is public.
-///
-/// `for_administration` requires no further permission. It restricts a route to the administration
-/// listener, if the node has one, and serves the route even above the connection limit.
+/// Probes, metrics and static content.
 #[rustfmt::skip]
 fn node_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
@@ -472,9 +462,6 @@ impl Api {
 
 /// The middleware of every route. Runs the handler if the request is authorized, adds the
 /// `Oarlock-Leader` header, and records metrics and the trace.
-///
-/// It also adds the cluster's feature level to `bad-request` and `not-upgraded` errors, so that a
-/// client can tell an invalid request from one that the cluster is too old to support.
 async fn run_route(State(route): State<Route>, mut request: HttpRequest, next: Next) -> Response {
     let stopwatch = Stopwatch::start();
     // `Api::handle` adds this extension to every request.
@@ -495,12 +482,10 @@ async fn run_route(State(route): State<Route>, mut request: HttpRequest, next: N
         let (parts, mut body) = request.into_parts();
         let peer = parts.extensions.get::<Peer>();
         let credentials = credentials::credentials_of(&parts.headers, peer);
-        // Awaited only for an acquire over the rate quota, to recognize the retry of a waiter.
         let ids = acquire_ids::of_request(&parts, &mut body);
         let authorized = auth::authorize(&app, &route, &parts.method, credentials, ids).await;
         let app = match authorized {
             Ok(Some(caller)) => app.with_caller(caller),
-            // The route is public, or the cluster requires no credentials.
             Ok(None) => app,
             Err(error) => return error.into_response(),
         };

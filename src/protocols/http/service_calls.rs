@@ -87,8 +87,6 @@ impl App {
                 // Boxed to keep this future small: most requests do not wait.
                 return Box::pin(self.stop_waiting(waiter)).await;
             }
-            // Any other request is abandoned only if a queued request has the same id (`key`).
-            // Without a key, this never completes.
             self.until_queued(key).await;
             ApiError::already_queued()
         };
@@ -146,8 +144,6 @@ impl App {
             abort_delay = None;
             self.until_waiter_is_queued(&waiter).await;
         }
-        // `has_closed` is false if the network lost the connection. That client may be on its way
-        // to another node, so it keeps its full grace period.
         if self.client.has_closed() {
             self.service.report_client_closed(waiter.lease_id).await;
         }

@@ -170,7 +170,6 @@ impl Lockgate {
             }
             // Clients read an ordinary failure from the `err` field of a successful response.
             Err(LockgateError::Message(message)) => failed_acquire(message),
-            // The caller is unauthenticated, or lacks a permission.
             Err(denial) => error_response(denial),
         })
     }

@@ -223,8 +223,7 @@ impl ConnectionLimit {
 
     /// Charges a connection to a caller that has authenticated on it.
     fn charge(&self, slot: &ConnectionSlot, caller: &Caller) -> Result<(), ServiceError> {
-        // A connection is charged to a user: an identity or, at first, its source address. An
-        // anonymous caller does not change that user.
+        // An anonymous caller does not change the user to which the connection is charged.
         let Some(account) = caller.account() else { return Ok(()) };
 
         // A connection goes over the limit only while the table is locked, so this check is final.

@@ -165,7 +165,6 @@ impl Connections {
     /// Adds a connection to the node's table, and starts the task that serves it.
     fn spawn(&mut self, accepted: Box<dyn NewConnection>) {
         let address = accepted.address();
-        // The task owns the guard, which removes the connection's slot from the table when dropped.
         let guard = self.limit.accept(address.ip());
         let slot = guard.0.clone();
         let peer = Peer {
@@ -177,7 +176,6 @@ impl Connections {
             connected_after: self.backlog.empty_at(),
         };
 
-        // The table aborts the task if the connection is over the limit and too slow to close.
         let protocol = Arc::clone(&self.protocol);
         let serving = connection(accepted, protocol, peer, self.stopping.subscribe(), guard);
         slot.set_task(self.tasks.spawn(serving));

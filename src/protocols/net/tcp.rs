@@ -169,8 +169,6 @@ async fn accept_tls(
     peer: &mut Peer,
 ) -> Option<OpenStream> {
     let address = peer.address;
-    // The slot counts this connection against the connection limit. `during_handshake` watches it,
-    // and gives up if the connection must close because of that limit.
     let slot = &peer.slot;
 
     // A client that does not use TLS could not read a TLS alert, so it gets an error in its own
@@ -188,7 +186,6 @@ async fn accept_tls(
         }
     }
 
-    // Subscribe first, so that a revocation during the handshake is not missed.
     let tls_changes = certs.changes();
     let stream = match during_handshake(slot, threads.accept(stream, certs.server())).await {
         Some((Ok(stream), _)) => stream,

@@ -117,9 +117,8 @@ impl TimeoutStream {
             return Poll::Pending;
         }
 
-        // `head_phase` is the phase in which bytes of a head last arrived. The deadline is set once
-        // when the client becomes idle, and once when its head starts. Otherwise a client could
-        // extend it forever, by sending its head byte by byte.
+        // The deadline is set once when the client becomes idle, and once when its head starts.
+        // Otherwise a client could extend it forever, by sending its head byte by byte.
         let is_in_head = self.head_phase == Some(phase);
         if self.deadline_state != (phase, is_in_head) {
             self.deadline_state = (phase, is_in_head);
@@ -221,7 +220,6 @@ impl AsyncRead for TimeoutStream {
         let phase = self.client().phase();
         let is_between_requests = phase.is_multiple_of(2);
         if is_between_requests && buffer.filled().len() > filled_before {
-            // `poll_read_timeout` applies the timeout for a head while this phase lasts.
             self.head_phase = Some(phase);
         }
         result

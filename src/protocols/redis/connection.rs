@@ -72,13 +72,9 @@ impl Redis {
         }
 
         let mut session = Box::pin(Session::new(self.0, peer)).await;
-        // `client` tracks whether the peer is still connected. The stream reports EOF and read
-        // errors to it, so that a disconnect cancels the running commands.
         let mut stream = WatchedStream::new(stream, session.client.clone());
         let registration = Arc::clone(session.registration());
 
-        // `end_or_kill` also completes on CLIENT KILL. At shutdown it sets the flag first, so that
-        // the connection can close between commands.
         let is_stopping = AtomicBool::new(false);
         let end = pin!(end_or_kill(end, &registration, &is_stopping));
 
@@ -152,8 +148,6 @@ async fn serve(
     let mut parser = Parser::default();
     let mut input = InputBuffer::default();
     let mut out = Vec::new();
-    // A node that has just started would reject TIME until it has compared its wall clock with
-    // those of its peers, so it does that first.
     Box::pin(wait_for_clocks(session, stream, &mut input)).await;
     loop {
         // A stopping node closes the connection as soon as it is at rest, which means that closing
@@ -240,8 +234,6 @@ async fn respond(
     mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> Option<Ending> {
     let mut requests = requests.into_iter();
-    // These commands may have waited behind the previous batch. That time counts when `read_ahead`
-    // decides whether an EOF comes from a client that has given up waiting.
     input.start_batch();
     // The client awaits these replies together. Once one call has timed out, the later ones fail
     // immediately, instead of each taking another timeout.
@@ -249,7 +241,6 @@ async fn respond(
 
     // Each round executes commands until their replies must be sent. Most batches need one round.
     let must_close = loop {
-        // Input is still read while the commands run, so that a disconnect is noticed.
         let reading = read_ahead(stream, input);
         let has_ended = execute_batch(session, &mut requests, out, reading, end.as_mut()).await;
         let has_executed_all = requests.as_slice().is_empty();

@@ -90,7 +90,6 @@ pub(super) async fn find(service: &Service) -> Vec<Txn> {
         if after.is_none() {
             break;
         }
-        // Let the node serve other requests between two pages.
         sleep(PAGE_DELAY).await;
     }
     deletes

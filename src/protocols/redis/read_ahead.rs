@@ -65,8 +65,6 @@ pub(super) async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuff
             }
         }
 
-        // `batch_waits_since` is the start of the wait of the running batch. `waits_since` is the
-        // same for any input that is buffered behind it, and the next batch inherits that time.
         let now = Instant::now();
         input.batch_waits_since.get_or_insert(now);
         if input.is_full() {

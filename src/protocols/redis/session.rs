@@ -202,7 +202,6 @@ impl Session {
         // `client` tracks disconnects and process pauses, after which a command may be obsolete.
         let client = Client::new(&shared.service.pauses, &peer);
         let mut session = Self {
-            // This label is displayed as the owner of the locks that the client acquires.
             owner: owner("redis client", Some(peer.address)),
             registration: shared.clients.add(id, peer.address, peer.local_address, client.clone()),
             // The caller is anonymous at first. The deadline is shorter than the timeout of common
@@ -215,7 +214,6 @@ impl Session {
             subscription: None,
             subscriber_guard: None,
             transaction: Transaction::default(),
-            // The start time of the current batch of commands. There is none yet.
             started: Duration::ZERO,
             is_closing: false,
             // The first key access or script sets this. Until then, the client may be in its

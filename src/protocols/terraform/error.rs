@@ -68,8 +68,7 @@ impl From<ServiceError> for TerraformError {
     /// Maps a service error to an HTTP status, with a header that tells the client whether to
     /// authenticate or to retry.
     fn from(error: ServiceError) -> Self {
-        // 503 means that the request was not applied. That includes `Unverified`: this node does
-        // not know the credential, and cannot reach the leader to check it.
+        // 503 means that the request was not applied.
         let status = match error {
             ServiceError::NoLeader
             | ServiceError::NotLeader(_)
@@ -79,7 +78,6 @@ impl From<ServiceError> for TerraformError {
             | ServiceError::ShuttingDown
             | ServiceError::NotUpgraded => StatusCode::SERVICE_UNAVAILABLE,
             // The outcome is unknown, but every request of this protocol is safe to retry.
-            // `Leaving` is a shutdown that interrupts a request, which may still be queued.
             ServiceError::Unknown(_) | ServiceError::Leaving => StatusCode::GATEWAY_TIMEOUT,
             ServiceError::Unauthenticated(_) | ServiceError::Revoked => StatusCode::UNAUTHORIZED,
             ServiceError::Forbidden(_) => StatusCode::FORBIDDEN,

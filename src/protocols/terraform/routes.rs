@@ -246,8 +246,6 @@ async fn write(
 
     let result = backend.write(id.as_deref(), &compressed, writer, Replaces::Any).await;
     match (&id, result) {
-        // The client has disconnected, but this may be the only record of its changes. It is stored
-        // anyway, unless the lock has ended or the stored state is newer.
         (Some(lock_id), Err(first_error)) if backend.request.is_cancelled() => {
             let late_write = LateWrite { lock_id, state, compressed: &compressed, writer };
             late_write.store(backend, &work, first_error).await

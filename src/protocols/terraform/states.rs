@@ -60,8 +60,6 @@ impl Backend<'_> {
         holder: Option<&HolderId>,
     ) -> Result<(), TerraformError> {
         let Self { service, request, lock, .. } = self;
-        // The credential is stored too. The lock id alone cannot prove ownership, because every
-        // client that finds the lock held receives it.
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
@@ -144,7 +142,6 @@ impl Backend<'_> {
             self.require_force()?;
         }
 
-        // `change` runs the closure on the current state of the lock, and commits its `changes`.
         let result = service.change(request, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 // An unlock is idempotent, so that a retry succeeds.
@@ -287,9 +284,6 @@ impl Backend<'_> {
     }
 
     /// Writes a state, if [`Self::writer`] allows it. A rejected write leaves no chunks behind.
-    ///
-    /// With a lock `id`, the caller must hold the lock under that id. Without one, the lock must be
-    /// free, and `anonymous` is recorded as the owner of the state.
     pub(super) async fn write(
         &self,
         id: Option<&str>,
@@ -298,8 +292,6 @@ impl Backend<'_> {
         replaces: Replaces,
     ) -> Result<(), TerraformError> {
         let Self { service, request, lock, state } = self;
-        // A small state is its own `payload`. A large one is stored as chunks, and `payload` lists
-        // them. The lease id only makes their names unique.
         let ChunkedState { payload, chunks } =
             chunks::split_state(state, compressed, service.mint_lease_id())?;
 

@@ -60,7 +60,6 @@ impl TrackerLocks<'_> {
     pub(super) async fn unlock(&self, id: &str) -> Result<(), TrackerError> {
         // Scripts unlock as they exit and may not wait for the response. The request names its lock
         // by id, so it continues after a disconnect.
-        // `continue_with` lets even a caller whose JWT has expired release its own lock.
         let service = self.service;
         let request = &self.continue_with(id).await?.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
@@ -199,7 +198,6 @@ impl TrackerLocks<'_> {
         loop {
             let page = self.page(after, freshness).await?;
             for (name, view) in page.keys {
-                // Searching the text for the id is much cheaper than parsing each document.
                 if mentions(&view, id)
                     && let Some(document) = document(&view).filter(|document| document.id == id)
                 {

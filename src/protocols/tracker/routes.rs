@@ -119,7 +119,6 @@ impl Tracker {
             TrackerRoute::Get(id) => lock(&locks.get(&id).await?),
             TrackerRoute::Unlock(id) => {
                 locks.unlock(&id).await?;
-                // `count` is a 64-bit integer, which protobuf's JSON mapping encodes as a string.
                 json_response(&UnlockResponse {
                     message: "lock deleted",
                     id: &id,

@@ -104,8 +104,6 @@ impl<'a> RawRequest<'a> {
                 14 if is("content-length") => {
                     set_once(&mut content_length, parse_decimal(header.value)?)?;
                 }
-                // On a multiplexed connection, a numbered request may get its response out of
-                // order.
                 12 if is("oarlock-call") => set_once(&mut number, parse_decimal(header.value)?)?,
                 // The fast path implements only persistent connections.
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {

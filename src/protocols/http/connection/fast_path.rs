@@ -216,8 +216,6 @@ pub(crate) async fn write_error(
     must_close: bool,
     output: &mut Vec<u8>,
 ) -> bool {
-    // Some errors report the cluster's feature level, so that a client can tell an invalid request
-    // from one that the cluster is too old to support.
     let (head, body) = error.with_feature_level(&app.service).into_response().into_parts();
     let _ = write!(output, "HTTP/1.1 {}\r\n", head.status);
     // `write_rest` writes the `Connection` header, so skip it here.
@@ -300,7 +298,6 @@ pub(super) async fn authorize(
     request: &RawRequest<'_>,
 ) -> Result<Option<Caller>, ApiError> {
     let credentials = credentials::credentials(request.authorization, Some(peer));
-    // Only parsed above the rate quota, which the retry of a known acquire may exceed.
     let ids = async { acquire_ids::of_body(request.body, request.idempotency_key) };
     auth::authorize(app, request.kind.route(), &request.method, credentials, ids).await
 }

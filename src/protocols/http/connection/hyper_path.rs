@@ -59,7 +59,6 @@ pub(crate) async fn serve(
     let address = peer.address;
 
     let stream = HyperStream::new(stream);
-    // Without a result, the connection must be dropped without a further response.
     let Some(result) = run_hyper(&stream, Arc::clone(&connection), end).await else { return };
     // Nothing more can be sent unless hyper has given up its handle of the socket.
     let Some(mut stream) = stream.into_inner() else { return };
@@ -81,8 +80,6 @@ pub(crate) async fn serve(
         return;
     }
 
-    // `is_sending` means that the node has ended the connection, so the client may still be
-    // sending. Unread input would cause a reset, which can discard the last response.
     let closed = if is_sending.load(Ordering::Acquire) {
         close_and_drain(&mut stream).await
     } else {
@@ -164,7 +161,6 @@ async fn run_hyper(
     // The node is ending the connection. Let the current request finish first.
     connection.as_mut().graceful_shutdown();
     let last_response = unless_abandoned(connection, poll_abandoned);
-    // This is `None` if the grace period ends, or if the client disconnects first.
     reason.finish_response(address, last_response).await.flatten()
 }
 

@@ -311,7 +311,6 @@ impl<'a> InflightRequests<'a> {
             while let Poll::Ready(Some(response)) = self.ordered.poll_next_unpin(context) {
                 response.write(output);
             }
-            // The client matches these responses by their number, so they need not be in order.
             while let Poll::Ready(Some(response)) = self.numbered.poll_next_unpin(context) {
                 response.write(output);
             }

@@ -50,11 +50,9 @@ async fn after_last_request(end: impl Future<Output = CloseReason>, client: Clie
 }
 
 impl Api {
-    /// Serves one connection until it closes, or until `end` completes and its response is sent. It
-    /// starts on the fast path, a small parser for the most frequent requests, and moves to hyper
-    /// for good at the first request that the fast path does not support. A shutdown is delayed
-    /// briefly for a client that may know no other node, so that a last response can announce the
-    /// close.
+    /// Serves one connection until it closes, or until `end` completes and its response is sent. A
+    /// shutdown is delayed briefly for a client that may know no other node, so that a last
+    /// response can announce the close.
     async fn serve_connection(
         mut self,
         stream: ClientStream,

@@ -126,7 +126,6 @@ async fn acquire_error(
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.end_reason == EndReason::WaitTimeout => {
-            // The timeout names the request's first lock, which may have been free all along.
             let name = Box::pin(first_unavailable(app, &context.locks))
                 .await
                 .unwrap_or_else(|| ended.name.clone());
@@ -139,8 +138,6 @@ async fn acquire_error(
             let build = app.service.superseding_build(ended, context.pipeline.as_ref()).await;
             return ApiError::lease_gone(ended).superseded_by(build);
         }
-        // A scheduled job runs once in each period, called a tick. Another start of the job has
-        // already been granted this tick, and `run` describes that start.
         Rejection::TickTaken { name, run } => {
             let error = ApiError::from_rejection(&rejection, now);
             return ticks::explain_taken_tick(app, error, name, run).await;
@@ -159,8 +156,6 @@ async fn acquire_error(
     if !matches!(rejection, Rejection::LockHeld(_)) {
         return error;
     }
-    // List the requested locks that are frozen, or kept after a failed command: the rejection
-    // describes only one lock.
     let error = error.with_frozen_or_kept(context.frozen_or_kept(app, &contention.name));
 
     // Tell the client if only the last holder's minimum hold time keeps the lock closed. If the

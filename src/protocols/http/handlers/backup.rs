@@ -61,7 +61,6 @@ pub(crate) async fn download(mut request: ApiRequest) -> Result<Response, ApiErr
 
     let mut response =
         typed_response(StatusCode::OK, "application/octet-stream", Body::from_stream(chunks));
-    // This gives the connection a longer write timeout.
     response.extensions_mut().insert(SlowReaderAllowed);
     let headers = response.headers_mut();
     headers.insert(CONTENT_LENGTH, size_bytes.into());

@@ -101,8 +101,6 @@ pub(crate) async fn many(
     }
 
     let acquire = with_extras(acquire, &options, holder)?;
-    // With `once`, `finish` makes the acquire the start of a scheduled job. It also adds a missing
-    // request id for a named holder's persistent leases, so that a retry is recognized.
     Ok(finish(app, acquire, options.once)?.into())
 }
 
@@ -168,7 +166,6 @@ async fn acquire_many(
     // Each lock gets its own lease.
     let mut claims = Vec::with_capacity(count);
     for lock in &request.locks {
-        // This rejects a name that users could confuse with another one.
         name::check_new(&lock.name)?;
         claims.push(Claim {
             lease_id: app.service.mint_lease_id(),
@@ -201,8 +198,6 @@ fn with_extras(
     wire_options: &wire::Terms,
     holder: Option<AsHolder>,
 ) -> Result<Acquire, ApiError> {
-    // A take-over revokes the current holders, and is valid only for a single lock. `any_count` is
-    // how many of the listed locks an `any` request acquires, so it cannot exceed their number.
     let lock_count = acquire.claims().len();
     let options = options_of(wire_options)?;
     let take_over = holder_fields::take_over(wire_options, lock_count)?;
@@ -282,8 +277,7 @@ fn options_of(options: &wire::Terms) -> Result<AcquireOptions, ApiError> {
         (None, None) => None,
     };
 
-    // `build` is a CI build number, by which a newer build supersedes older ones. `pipeline` only
-    // limits that comparison to the builds of one CI pipeline, so it has no meaning alone.
+    // `pipeline` only limits the comparison of build numbers, so it has no meaning alone.
     if options.pipeline.is_some() && options.build.is_none() {
         return Err(ApiError::bad_request("`pipeline` requires `build`"));
     }

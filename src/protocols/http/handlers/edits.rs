@@ -42,7 +42,6 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
     let candidates = app.call_leader(typed::freezes_of(covers.clone())).await?.body;
     let mut freeze = select_freeze(candidates, &params)?;
 
-    // A freeze is stored as a grant of a reserved lock name, which `of_freeze` returns.
     let target = EditTarget::Freeze { name: covers.of_freeze(), token: freeze.holder.token };
     let RpcResponse { now, body } =
         app.call_leader(typed::edit(Edit { target, end, reason })).await?;

@@ -122,9 +122,8 @@ pub(crate) async fn release_kept(mut request: ApiRequest) -> Result<Response, Ap
     body::expect_nothing(&request.bytes().await?)?;
     let sent_id = command::request_id(parameters.text("request_id"), request.idempotency_key()?)?;
 
-    // A kept lock stays held after its work has failed. Other releases are exempt from the rate
-    // limit, but this lock does not expire, so its release can wait for a retry. `count_upkeep`
-    // charges it to a second rate budget, which a loop of acquires does not exhaust.
+    // Other releases are exempt from the rate limit, but a kept lock does not expire, so its
+    // release can wait for a retry.
     let app = &request.app;
     let is_exempt = || false;
     app.caller().count_upkeep(is_exempt)?;

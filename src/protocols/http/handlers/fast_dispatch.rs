@@ -151,7 +151,6 @@ pub(crate) async fn dispatch_routed(
                 .await?
                 .into_response());
         }
-        // `may_wait` lets an acquire queue for its `wait_ms`, which would otherwise be ignored.
         target => {
             let request =
                 FastPathRequest { target, is_stale, may_wait: true, idempotency_key, body };

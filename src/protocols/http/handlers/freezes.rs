@@ -138,7 +138,6 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         Acquire { request_id, metadata, ..Acquire::new(Claims::One(claim), owner, lifetime) };
     let options = AcquireOptions { max_hold, except, ..AcquireOptions::default() };
     let extras = AcquireExtras { options, holder, ..AcquireExtras::default() };
-    // `finish` adds a request id if a named holder has sent none.
     let job_schedule = None;
     let command = Command::from(command::finish(app, freeze.with_extras(extras), job_schedule)?);
 
@@ -177,8 +176,6 @@ async fn held_locks(app: &App, covers: &LockName, freeze_id: LeaseId) -> Vec<wir
     let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
 
-    // `frozen_locks` reads the local state, once this node has applied the lease `freeze_id`. It
-    // needs no `inspect` permission, because a rejected acquire would reveal the same holders.
     let mut running = Vec::new();
     let mut after = None;
     for _ in 0..PAGES_MAX {
@@ -215,14 +212,14 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "lock", "consistency"])?;
     let lock = parameters.text("lock").map(name::checked).transpose()?;
     let prefix = parameters.prefix()?.to_owned();
-    // Plans are scheduled freezes. They always come from this node's state, whatever `consistency`
-    // says. `list` omits those that the caller may not see, so it can precede the check below.
+    // Scheduled freezes always come from this node's state, whatever `consistency` says. `list`
+    // omits those that the caller may not see, so it can precede the check below.
     let plans = scheduled_freezes::list(&request.app, lock.as_ref(), &prefix);
     let service = &request.app.service;
     let caller = request.app.caller();
 
     // Reject a caller that may see nothing in this scope. An empty list would wrongly suggest that
-    // nothing is frozen. `PROBE` accepts the permission to inspect or to acquire.
+    // nothing is frozen.
     let scope = match &lock {
         Some(lock) => Scope::Name(lock.as_str()),
         None => Scope::Prefix(&prefix),

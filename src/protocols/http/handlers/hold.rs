@@ -244,7 +244,6 @@ impl HoldEvent {
     fn into_event(self) -> Bytes {
         match self {
             Self::Queued(event) => {
-                // The field makes a browser reconnect sooner, before its queue position expires.
                 [RETRY_FIELD, &sse::event("queued", None, &event)].concat().into()
             }
             Self::Ping | Self::Renewal { new_waiters: None, .. } => sse::ping(),

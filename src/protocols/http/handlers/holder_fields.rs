@@ -91,9 +91,8 @@ fn check_prerequisites(options: &wire::Terms) -> Result<(), ApiError> {
     let only_if_held = options.held == Some(true);
     let is_inherited = options.inherited == Some(true);
 
-    // `inherited` marks a command (`inside`) whose holder name comes from the environment, and
-    // `enclosing` lists the leases of the commands around it. If such a command cannot join a
-    // grant, it competes for the lock, whereas `held` demands a failure.
+    // If an `inherited` command cannot join a grant, it competes for the lock, whereas `held`
+    // demands a failure.
     if options.enclosing.is_some() && !is_inherited {
         return Err(ApiError::bad_request("`enclosing` requires `inherited`"));
     }
@@ -151,9 +150,7 @@ fn command_scoped_kind(options: &wire::Terms, ttl_ms: TtlMs) -> Result<LeaseKind
         ));
     }
 
-    // With `inherited`, the holder name comes from the environment. The request then shares only a
-    // grant that the holder keeps between commands, or that an enclosing command holds. The caller
-    // has rejected `enclosing` without `inherited`.
+    // The caller has rejected `enclosing` without `inherited`.
     if options.inherited != Some(true) {
         return Ok(LeaseKind::CommandScoped);
     }

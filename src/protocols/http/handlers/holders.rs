@@ -74,8 +74,7 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
     // Apply the rate quota, which never rejects the release of a holder that exists.
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
-    // Abandoned leases are those that wait without their connection, or are still unclaimed.
-    // Only the log encoding with a request id has a field for that flag. The node generates an id
+    // Only the log encoding with a request id has a field for `abandoned`. The node generates an id
     // if the client has sent none, so `None` means that the cluster is too old to store it.
     let request_id = request_id(&request, params.request_id.as_deref())?;
     if params.abandoned && request_id.is_none() {
@@ -83,8 +82,6 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
     }
 
     let release = ReleaseHolder { holder, lock, only_abandoned: params.abandoned, request_id };
-    // `running_commands` counts the ended leases under which a command was still running. The
-    // response reports the count, because those commands have now lost their lock.
     let (ended, running_commands) = request.app.propose(typed::release_holder(release)).await?.body;
 
     let mut released = wire::HolderReleased::default();

@@ -228,7 +228,6 @@ pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
         let mut workload = wire::Workload::default();
         workload.issuer.clone_from(&jwt.issuer);
         workload.subject.clone_from(&jwt.subject);
-        // The CI run, job or pod that the JWT was issued to, such as `run 17 attempt 1`.
         workload.run.clone_from(&jwt.run);
         // JWTs expire by the median of the voters' clocks, which may differ from this node's.
         workload.expires_in_ms =

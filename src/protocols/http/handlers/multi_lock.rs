@@ -69,8 +69,7 @@ pub(crate) async fn hand_over(mut request: ApiRequest) -> Result<Response, ApiEr
         request.json().await?;
     let app = &request.app;
 
-    // Copy the supported options. Any remaining difference is an unsupported one. `ttl_scope` says
-    // whether the TTL applies to this lock or to all locks of the named holder.
+    // Copy the supported options. Any remaining difference is an unsupported one.
     let mut supported_options = wire::Terms::default();
     supported_options.holder.clone_from(&options.holder);
     supported_options.ttl_scope = options.ttl_scope;

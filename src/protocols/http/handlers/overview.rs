@@ -33,7 +33,7 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 
     let state = parameters.text("state").map(parse_state).transpose()?;
     let order = parameters.text("sort").map(parse_order).transpose()?.unwrap_or_default();
-    // `runs` adds each lock's last run from the history. This filter and this order need it.
+    // This filter and this order need the last run of each lock.
     let needs_runs = state == Some(StateFilter::Failed) || order.column == SortColumn::LastRun;
     let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
     let params = OverviewParams {

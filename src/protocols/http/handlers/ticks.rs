@@ -40,7 +40,6 @@ pub(crate) fn schedule(app: &App, acquire: &mut Acquire, once: wire::Once) -> Re
     }
 
     acquire.extras_mut().options.min_hold.get_or_insert(MinHold::new(cooldown_ms(period))?);
-    // Mark the lease as protected by a minimum hold instead of a tick, if the metadata has room.
     if let Ok(marked) = acquire.metadata.with(ONCE_KEY, "true") {
         acquire.metadata = marked;
     }
@@ -84,15 +83,12 @@ impl ScheduledJob {
         is_in_min_hold: bool,
         now: LeaseTime,
     ) -> ApiError {
-        // A tick is a period of the job's schedule. Its run has no end reason while it lasts.
         if let Some(run) = app.service.last_tick(&self.name)
             && run.end_reason.is_none()
         {
             return error.with_tick(&run);
         }
 
-        // Only the request's first lock names the job, and other jobs may use its further locks.
-        // Nothing runs under a lock that is kept after a failure.
         if contention.name != self.name || contention.holders.iter().any(contention::is_kept) {
             return error;
         }
@@ -107,7 +103,6 @@ impl ScheduledJob {
                 app.service.running_min_hold_ms(&self.name).is_some_and(|ms| self.is_cooldown(ms))
             }
         };
-        // `in_shortest_hold` is the wire name for "in its minimum hold time".
         if is_run { error.in_shortest_hold() } else { error }
     }
 

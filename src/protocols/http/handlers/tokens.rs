@@ -146,7 +146,6 @@ pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError
     check_quota(Resource::Requests, quotas.requests_per_second).map_err(ApiError::bad_request)?;
 
     let params = NewCredential { name: params.name, kind, rights, ttl_ms: params.ttl_ms, quotas };
-    // Only `init` creates the cluster's first administrator.
     let is_first_admin = false;
     create_credential(&request.app, params, is_first_admin, warnings).await
 }
@@ -208,8 +207,6 @@ pub(crate) async fn init(mut request: ApiRequest) -> Result<Response, ApiError> 
         ));
     }
 
-    // These users can read the node's files anyway. This also rejects a local proxy of another user
-    // that adds no headers, which `is_local` cannot detect.
     if !is_of_own_user(&request.app, request.peer().cloned()).await {
         return Err(problems::FORBIDDEN.error(
             "only root and the user that runs this node can create the first access token; run \

@@ -139,7 +139,6 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
             "this list is always a stale read; for a linearizable read, use `/v1/history/NAME`",
         ));
     }
-    // `after` is the cursor `next` of an earlier response, and 0 selects the whole history.
     let cursor_max = u64::MAX;
     let after = parameters.number("after", cursor_max)?.unwrap_or(0);
 

@@ -86,7 +86,6 @@ impl<'a> TimedEvent<'a> {
         let mut result = None;
         if let Some(metadata) = metadata {
             holder = metadata.get(HOLDER_KEY).map(str::to_owned);
-            // This key marks a request that waits, or has waited, without a connection.
             background = metadata.get(BACKGROUND_KEY).is_some();
 
             // The persistent lease of a named holder stores the result of a failed command, but its
@@ -219,8 +218,6 @@ impl Watch {
                     let gap = Gap { oldest_revision: oldest };
                     self.frames.push_back(sse::event("gap", None, &gap));
                 }
-                // A revision that is still in the future after this node had time to catch up
-                // belongs to another cluster, so waiting for it is pointless.
                 FoundEvents::Nothing if self.is_from_another_cluster() => self.restart_at_oldest(),
                 FoundEvents::Nothing => self.wait().await,
             }

@@ -122,11 +122,8 @@ fn describe_obstacles(
     // During a lock-delay, holders and waiters are mentioned only if there are any.
     let is_delayed = delay_ms.is_some();
     if contention.holder_count > 0 || !is_delayed {
-        // `is_reserved` means that the first holder's lease needs no renewals and cannot be
-        // extended by one, so its remaining time is shown without "unless renewed".
         parts.push(describe_holders(contention, now, context.is_reserved));
     }
-    // A job that has failed may keep its lock, until somebody releases it.
     if contention.holders.iter().any(is_kept) {
         parts.push(describe_kept(&contention.name));
     } else if let Some(holder) = contention.holders.first() {
@@ -206,7 +203,6 @@ fn describe_holders(contention: &Contention, now: LeaseTime, is_reserved: bool) 
     } else {
         String::new()
     };
-    // A reservation is a lease that needs no renewals, and that no renewal extends.
     let expiry = match remaining(holder.deadline, now) {
         Some(ms) if is_reserved => format!("{} left", span_ms(ms)),
         Some(ms) => format!("{} left unless renewed", span_ms(ms)),

@@ -216,11 +216,9 @@ impl ApiError {
 }
 
 impl From<ServiceError> for ApiError {
-    /// Maps a service error to its problem type. `outcome_unknown` tells the client that the
-    /// request may still take effect, and `and_close` closes the connection after the response.
+    /// Maps a service error to its problem type.
     fn from(error: ServiceError) -> Self {
         let detail = error.to_string();
-        // Only for a JWT: whether the client should get a new one, or wait for the issuer's key.
         let recovery = Recovery::of(&error);
         match error {
             // `Unverified` means that no leader was reachable to look up an unknown credential.
@@ -275,8 +273,6 @@ impl IntoResponse for ApiError {
         }
 
         // `add_feature_level` completes the document, because the service is not available here.
-        // It adds the feature level, by which a client tells an old cluster from an invalid
-        // request.
         if problem.needs_feature_level() {
             response.extensions_mut().insert(problem);
         }

@@ -134,7 +134,6 @@ impl Subscription {
         caller: &Caller,
         subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {
-        // A connection authenticates only once, and may have gained permissions since.
         let caller = &service.with_latest_permissions(caller);
 
         // A permission to inspect or acquire (`PROBE`) any Redis key is enough. A subscription also

@@ -38,8 +38,6 @@ impl Topic {
 
 /// Returns the interests of a topic. `visible` lists the prefixes of the locks that the subscriber
 /// may see; if it is empty, the subscriber sees no lock.
-///
-/// An interest selects events by kind and by name or prefix.
 pub(super) fn interests_of(topic: &Topic, visible: &[String]) -> Vec<Interest> {
     let text = topic.text().as_ref();
     let published_messages = match topic {

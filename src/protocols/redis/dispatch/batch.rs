@@ -131,8 +131,6 @@ impl PendingWrite {
                 {
                     return None;
                 }
-                // For a write that `wants_free`, such as SET NX, a holder from another protocol is
-                // ordinary contention, and not an error.
                 Ok(outcome) => self.reply_kind.of_outcome(self.wants_free, outcome),
                 Err(error) => error.into(),
             };
@@ -245,8 +243,6 @@ impl Session {
                     batch.add_write(PendingWrite::new(ops, reply_kind, request));
                 }
                 Plan::Read(names, read_op) => batch.add_read(names, read_op),
-                // A read-modify-write is counted toward the caller's rate quota, and runs on its
-                // own. For PUBLISH, the subscribers of the other nodes are added to the reply.
                 Plan::Compute(..) => {
                     let reply = self.count_and_compute(plan).await;
                     let reply = cluster_wide::add_remote_subscribers(self, &request, reply).await;
@@ -290,17 +286,14 @@ impl Session {
         if let Some(reply) = self.intercept_for_transaction(request) {
             return Route::Reply(reply);
         }
-        // A connection over the connection limit is about to close, so it may not start a wait.
         if let Some(error_reply) = self.reject_over_limit(request) {
             return Route::Reply(error_reply);
         }
-        // A subscribed RESP2 client may send only a few commands.
         if let Some(error_reply) = self.reject_while_subscribed(request) {
             return Route::Reply(error_reply);
         }
 
-        // A plan is a command translated into reads or writes of locks. It can store only a value
-        // that fits into one payload. Commands without a plan go to `execute_unplanned`.
+        // A plan can store only a value that fits into one payload.
         if large_values::value_index(request).is_some() {
             return Route::Unplanned;
         }
@@ -367,8 +360,7 @@ impl Session {
         }
     }
 
-    /// Executes a command that has no `Plan`, the parsed form of a read or write of keys. Only the
-    /// subscription commands have multiple replies.
+    /// Executes a command that has no `Plan`. Only the subscription commands have multiple replies.
     async fn execute_unplanned(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
         if self.must_authenticate() && connection_commands::needs_credential(request) {
             return Err(error::unauthenticated());

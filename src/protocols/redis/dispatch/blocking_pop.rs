@@ -24,8 +24,6 @@ impl Session {
     /// an item or `timeout` elapses.
     pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {
         let service = &self.shared.service;
-        // Blocked commands on this node wait in one queue for each list, and only the first is
-        // woken.
         let queued = self.shared.pop_queues.join(plan.source_lists());
         let mut stream_permit = None;
         let mut awaited_lists = Vec::new();
@@ -71,9 +69,6 @@ impl Session {
                 () = self.client.wait_for_eof() => return Reply::NilArray,
                 // This node is stopping or has lost its quorum, or the credential has ended.
                 reason = service.streams_end(&self.request.caller) => {
-                    // The session closes the connection instead of sending this error
-                    // (`Session::withholds`), so that the client reconnects and resends the
-                    // command.
                     if service.is_stopping() {
                         return ServiceError::ShuttingDown.into();
                     }

@@ -29,7 +29,6 @@ pub(crate) fn needs_credential(request: &[Bytes]) -> bool {
 /// Handles a connection or server command. Returns `None` for other commands.
 pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
-    // `echo` handles PING, ECHO and TIME, which need no connection state.
     if let Some(reply) = echo(request, session.shared.service.agreed_wall_ms()) {
         // A subscribed RESP2 client can send only PING, and expects the reply in the format of a
         // message.

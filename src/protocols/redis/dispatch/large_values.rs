@@ -86,7 +86,6 @@ async fn write(session: &Session, request: &[Bytes], value_index: usize) -> Comm
         // SET with GET is a read-modify-write, which supports only values of one payload.
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
-    // With NX, a holder from another protocol means "not set". Without NX, it is an error.
     let wants_free = wants_free_key(&ops);
     let [set @ TxnOp { name: key, mutation: Mutation::Put(_), .. }] = ops.as_slice() else {
         // The expiry time has already passed, so the plan deletes the key and stores nothing.

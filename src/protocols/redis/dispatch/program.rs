@@ -139,16 +139,14 @@ impl LeaseIds for Program {
 impl Program {
     /// Runs the program once on a new overlay.
     ///
-    /// The overlay collects the writes of the script or transaction, so an attempt can be
-    /// abandoned. An attempt cannot query the leader, so `searches` supplies the results of KEYS
-    /// for the patterns that earlier attempts have requested.
+    /// An attempt cannot query the leader, so `searches` supplies the results of KEYS for the
+    /// patterns that earlier attempts have requested.
     fn attempt(&self, keys: &KeySnapshot, searches: &Searches, limits: Limits) -> AttemptResult {
         let context = Context {
             database: self.database,
             owner: &self.owner,
             // The program mints the lease ids of new keys through the service.
             lease_ids: self,
-            // This is `None` while the node cannot tell which of the cluster's clocks are wrong.
             wall_ms: self.listener.service.agreed_wall_ms(),
             subscribers: &self.listener.subscribers,
         };
@@ -217,9 +215,8 @@ impl OverQuota {
             return Err(error);
         }
 
-        // A key is live if this node sees it held. To bound the lookups, only as many keys are
-        // examined as fit into one transaction. The number only scales the program's limits, so
-        // counting stops where they are full.
+        // To bound the lookups, only as many keys are examined as fit into one transaction. The
+        // number only scales the program's limits, so counting stops where they are full.
         let live_keys = names
             .iter()
             .take(TXN_KEYS_MAX)
@@ -258,7 +255,6 @@ pub(crate) async fn run(
     quota: Result<(), ServiceError>,
     run: impl Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync + 'static,
 ) -> CommandResult {
-    // Over a quota, a script or transaction may still do upkeep: renew or release its locks.
     let over_quota = match quota {
         Ok(()) => None,
         Err(error) => Some(OverQuota::allow_upkeep(session, &names, error)?),
@@ -280,11 +276,7 @@ pub(crate) async fn run(
         // charged to the account of the caller or, if it has none, to this connection.
         work: service.work.start_over_quota(&session.request.caller, Some(session.id)),
         over_quota,
-        // Attempts start under small limits, which usually avoids a change of threads. Once an
-        // attempt exceeds them, this is set, and the program runs on the work pool instead.
         is_long: AtomicBool::new(false),
-        // These also outlast an attempt: the CPU time of the attempts that had to restart for more
-        // data, and the results of KEYS.
         restarts_cpu_time: Mutex::default(),
         searches: Mutex::default(),
     };
@@ -295,8 +287,7 @@ pub(crate) async fn run(
         committed.map_err(|rejection| error::rejected(&rejection))?;
 
     // The commit cannot check that the results of KEYS were complete, so that is done afterwards.
-    // If the check fails, the writes remain, and the client gets an error that says so. A key whose
-    // fencing token is at least `first_token` did not exist before the commit.
+    // If the check fails, the writes remain, and the client gets an error that says so.
     let searches = execution.searches().clone();
     Box::pin(searches.verify(session, first_token)).await?;
     Ok(reply)
@@ -309,9 +300,8 @@ impl Execution<'_> {
 
     /// Runs the program on one snapshot of its keys, and returns what to commit or to read next.
     ///
-    /// A program is a script or a transaction. After `Reads`, this is called again with a
-    /// linearizable snapshot that includes those keys, even if the list is empty. `check_quota`
-    /// fails exactly if the caller is over a quota.
+    /// After `Reads`, this is called again with a linearizable snapshot that includes those keys,
+    /// even if the list is empty. `check_quota` fails exactly if the caller is over a quota.
     async fn decide(&self, mut keys: Arc<KeySnapshot>) -> Result<TxnDecision<Reply>, ServiceError> {
         // Above a quota, only upkeep may run: a program that renews or releases locks. The first
         // run only *probes* for that on the local state. Approximate TTLs are enough, and cost the
@@ -320,7 +310,6 @@ impl Execution<'_> {
         if is_probe {
             Arc::make_mut(&mut keys).age = ReadFreshness::Leader;
         }
-        // Earlier results of KEYS are invalid if another script has written the guard key (below).
         self.searches().discard_if_outdated(&keys);
 
         let Completed { reply, mut writes, has_read_ttl } = loop {
@@ -354,8 +343,7 @@ impl Execution<'_> {
         };
 
         if let Some(OverQuota { error, live_keys }) = &self.over_quota {
-            // `live_keys` counts the declared keys that this node saw held before the first run. If
-            // there were none, the node may only lag behind the leader, so the probe proves
+            // If this node saw no live key, it may only lag behind the leader, so the probe proves
             // nothing.
             let may_lag = is_probe && *live_keys == 0;
             if !may_lag && !is_upkeep(&keys, &writes) {
@@ -447,9 +435,6 @@ impl Execution<'_> {
             self.is_long.store(true, Ordering::Relaxed);
         }
 
-        // These are the full limits, unless the caller is over its request or CPU quota and may
-        // only renew or release locks. It then gets a share of them that grows with the number of
-        // the program's keys that are held as locks, because one script may renew many locks.
         let job = self.job(keys, self.long_limits(keys));
         let timed_job = move || {
             let started = thread_cpu_time();

@@ -154,7 +154,7 @@ pub(crate) async fn matching<T: Send + 'static>(
     };
 
     // This is one page of a search. The CPU quota is checked once for the whole search, so the work
-    // is charged here, but never rejected. An anonymous caller is charged by its connection id.
+    // is charged here, but never rejected.
     let pool = &session.shared.service.work;
     pool.start_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
 }
@@ -187,7 +187,6 @@ pub(crate) fn narrow_prefix(database: u8, pattern: &[u8]) -> String {
 
 /// Handles KEYS. The whole reply is buffered, so the number of matches is limited.
 async fn keys(session: &Session, pattern: &Bytes) -> CommandResult {
-    // This limits the pattern's length, and checks the CPU quota once for all pages.
     check_search(session, pattern)?;
 
     // Only keys that start with the literal beginning of the pattern have to be read.
@@ -249,7 +248,6 @@ impl<'a> ScanArguments<'a> {
 /// Handles SCAN. One call examines a bounded number of keys, however few of them match.
 async fn scan(session: &Session, cursor: &[u8], options: &[Bytes]) -> CommandResult {
     let ScanArguments { cursor, pattern, type_filter } = ScanArguments::parse(cursor, options)?;
-    // This limits the pattern's length, and checks the CPU quota once for all pages of this call.
     check_search(session, &pattern)?;
 
     // A cursor must be a number, so this node stores the lock name that it stands for. The cursor 0

@@ -155,9 +155,6 @@ impl Searches {
     /// Adds the write of the guard to writes that need it. Returns the guard instead if it must be
     /// read first.
     ///
-    /// No commit can check that KEYS has missed no key. Scripts that call it therefore all
-    /// overwrite one guard key, so that of two concurrent ones, one conflicts and runs again.
-    ///
     /// After `Some`, the caller reads the guard and runs the script again. After `None`, it
     /// commits.
     pub(crate) fn add_guard(
@@ -179,7 +176,6 @@ impl Searches {
         let guard = LockName::new(&format!("{GUARD_PREFIX}{}", context.database)).ok()?;
         if !keys.views.contains_key(&guard) {
             self.by_pattern.clear();
-            // The guard's token is recorded once the guard has been read.
             self.guard = Some((guard.clone(), None));
             return Some(guard);
         }
@@ -194,7 +190,7 @@ impl Searches {
         None
     }
 
-    /// Fails if a guarded script has missed a key. `first_token` is the lowest token of its commit.
+    /// Fails if a guarded script has missed a key.
     ///
     /// A script is guarded if it has called KEYS and stored a value. Such scripts all write one
     /// guard key, so concurrent ones conflict. A plain SET does not write that key, so the script's
@@ -259,8 +255,6 @@ fn is_match(name: &LockName, prefix: &str, pattern: &[u8], budget: &Budget) -> R
 async fn list(session: &Session, pattern: &Bytes) -> Result<Listing, ServiceError> {
     let service = &session.shared.service;
     let pattern_prefix = scan::narrow_prefix(session.info.database, pattern);
-    // The caller sees the keys that it may inspect or acquire, as it does freezes. `None` means all
-    // keys under the prefix, and an empty list means none.
     let prefixes = match service.visible_freeze_prefixes(&session.request.caller, &pattern_prefix) {
         Some(permitted) if !permitted.is_empty() => permitted,
         // The caller may read either everything or nothing. In the second case, the leader's error

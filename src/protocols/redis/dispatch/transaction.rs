@@ -174,14 +174,10 @@ pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<C
 async fn exec(session: &mut Session) -> CommandResult {
     let Transaction { queue, watched, has_failed_watch } = std::mem::take(&mut session.transaction);
 
-    // A WATCH can fail, for example at a quota, and some clients ignore its reply. Without it, the
-    // transaction could overwrite a change. The nil reply makes the client try again.
     if has_failed_watch {
         return Ok(Reply::NilArray);
     }
 
-    // A caller over its quota may still renew and release locks. `program::run` returns the quota's
-    // error if the transaction does anything else.
     let quota = rate_quota::count_program(session);
 
     // The watched keys are read with the others, so that the commit checks them too.
@@ -227,8 +223,7 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
 
         // As in Redis, an error reply of one command does not stop the others.
         let reply = command.run(attempt)?;
-        // `Rejected` is an error that Redis would not return, such as at a size limit. The client
-        // expects no partial result, so the whole transaction writes nothing.
+        // The client expects no partial result, so the whole transaction writes nothing.
         if matches!(reply, Reply::Rejected(_)) {
             return Err(Interruption::Aborted(Abort::Rejected(reply)));
         }

@@ -211,7 +211,6 @@ impl<'a> KeyOverlay<'a> {
             }
         };
 
-        // The commit has one mutation for each key, so this one is merged with any earlier one.
         let mutation = self.merged(&op.name, &op.mutation, &new_state, old_payload.is_some());
         let is_deleted = new_state == KeyState::Free;
         self.changed.insert(op.name.clone(), (new_state, mutation));

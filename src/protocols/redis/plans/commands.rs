@@ -299,7 +299,6 @@ pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<P
             let unit = ExpiryUnit::of(option).ok_or_else(syntax)?;
             match parse_expiry(context, unit, number, "getex") {
                 Ok(ttl) => Ok(get_and(expire(name, ttl))),
-                // Redis reports an invalid expiry only if the key holds a string.
                 Err(error_reply) => Ok(Plan::Compute(vec![name], Operation::GetOr(error_reply))),
             }
         }
@@ -485,7 +484,6 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     let Ok(key_count @ 1..) = usize::try_from(integer(&arguments[1])?) else {
         return Err(Reply::error("ERR at least 1 input key is needed for 'zinterstore' command"));
     };
-    // Each input is read in full, so their number is limited.
     if key_count > INTERSECTED_MAX {
         return Err(Reply::Rejected(format!(
             "ERR ZINTERSTORE can read at most {INTERSECTED_MAX} keys"

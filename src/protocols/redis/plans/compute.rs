@@ -70,8 +70,7 @@ impl ExpireConditions {
 }
 
 impl Operation {
-    /// Runs the command on its keys, and leaves its writes in the overlay. A `template` is the put
-    /// that creates a key if it is absent.
+    /// Runs the command on its keys, and leaves its writes in the overlay.
     pub(crate) fn run(
         &self,
         names: &[LockName],
@@ -215,7 +214,6 @@ fn intersect(
     let mut intersection: Option<Scores> = None;
     for (name, weight) in sources.iter().zip(weights) {
         let Some(scores) = scores_of(&overlay.key(name)?) else { return Ok(wrong_type()) };
-        // As in Redis, a score that is not a number, such as infinity times 0, becomes 0.
         let weighted =
             scores.into_iter().map(|(member, score)| (member, zero_if_nan(score * weight)));
 

@@ -40,17 +40,12 @@ pub(super) fn copy(lua: &Lua, list: &Table) -> mlua::Result<Table> {
 }
 
 /// Converts the arguments of `redis.call` to a command, or returns an error reply.
-///
-/// `Reply::Rejected` is an error that Redis would not return. It aborts the script, which then
-/// writes nothing.
 pub(super) fn command(
     lua: &Lua,
     values: &MultiValue,
     budget: &Budget,
 ) -> mlua::Result<Result<Vec<Bytes>, Reply>> {
-    // The instruction count misses work in Rust, so the script pays for it in steps. The flat price
-    // per argument is an estimate that covers both the copy below and the command's use of the
-    // argument. An exhausted budget is the outer error, which aborts the script.
+    // An exhausted budget is the outer error, which aborts the script.
     budget.charge(STEPS_PER_COMMAND + values.len() * 2 * STEPS_PER_VALUE)?;
     if values.is_empty() {
         return Ok(Err(Reply::error(

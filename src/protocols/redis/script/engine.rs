@@ -91,8 +91,6 @@ impl Engine {
         // yield across.
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
-        // mlua can panic if its stack of references has to grow while a script is at its memory
-        // limit.
         reserve_references(&lua)?;
 
         // The sandbox builds its environment from Lua's libraries and these Rust functions.
@@ -100,8 +98,7 @@ impl Engine {
         let host = search::functions(&lua, &budget)?;
         host.raw_set("message_of", lua.create_function(|_, error| Ok(message_of(&error)))?)?;
         let sandbox = lua.load(include_str!("environment.lua")).set_name("=environment");
-        // `NULL` becomes `cjson.null`. Scripts see the read-only `environment`, behind which is the
-        // writable `globals`. `start` is the body of the coroutine that runs a script.
+        // `NULL` becomes `cjson.null`. `start` is the body of the coroutine that runs a script.
         let (environment, globals, start) = sandbox.call((Value::NULL, host))?;
 
         // The hook yields instead of raising an error, which the script could catch. `execute` then
@@ -114,7 +111,6 @@ impl Engine {
             Ok(if is_within_limits { VmState::Continue } else { VmState::Yield })
         })?;
 
-        // `live_bytes` is measured after each full garbage collection.
         let compiled = BTreeMap::new();
         Ok(Self { lua, environment, globals, start, compiled, budget, live_bytes: 0 })
     }
@@ -125,9 +121,6 @@ impl Engine {
             return Ok(function.clone());
         }
 
-        // The prelude makes `_ENV` constant, so that a script cannot replace the environment of its
-        // next run. Loops are rewritten to count in integers, as they appear to do in Redis's Lua
-        // 5.1.
         let chunk = self
             .lua
             .load([PRELUDE, &loops::with_integer_counters(without_shebang(source))].concat())
@@ -150,8 +143,8 @@ impl Engine {
 
         // Clients can send any number of scripts, so a full cache starts over.
         if self.compiled.len() == COMPILED_MAX {
-            // `live_bytes` is the memory in use after the latest collection. The dropped scripts
-            // were part of it, so it is reset to let the next run see them as garbage.
+            // The dropped scripts were part of `live_bytes`, so it is reset to let the next run see
+            // them as garbage.
             self.compiled.clear();
             self.live_bytes = 0;
         }
@@ -217,7 +210,6 @@ impl Engine {
             let event = output.pop_front().unwrap_or_default();
             let event_name = event.as_string().map(mlua::LuaString::as_bytes);
             input = match event_name.as_deref().unwrap_or_default() {
-                // A command pays for its work in steps, so its time is not counted as well.
                 b"call" => budget.off_the_clock(|| self.call(&output, command))?,
                 b"sha1hex" => {
                     let hex = output[0].as_string().map(|text| digest(&text.as_bytes()));

@@ -40,11 +40,9 @@ pub(super) fn decode(lua: &Lua, text: &[u8], budget: &Budget) -> mlua::Result<Va
 
 /// Converts parsed JSON for `cjson.decode`, and charges each value to the script's budget.
 fn to_lua(lua: &Lua, json: &Json, budget: &Budget) -> mlua::Result<Value> {
-    // The flat price is an estimate that covers both creating the Lua value and storing it in its
-    // table. `decode` has already charged for the bytes of the text.
+    // `decode` has already charged for the bytes of the text.
     budget.charge(2 * STEPS_PER_VALUE)?;
     Ok(match json {
-        // A table cannot store nil, so null becomes the marker `cjson.null`.
         Json::Null => Value::NULL,
         Json::Bool(flag) => Value::Boolean(*flag),
         Json::Number(number) => match number.as_i64() {
@@ -168,7 +166,6 @@ fn length_of_list(table: &Table, budget: &Budget) -> mlua::Result<Option<i64>> {
     if length > SPARSE_LENGTH_MIN && length > item_count * SPARSE_RATIO_MAX {
         return Err(failed("Cannot serialise table: excessively sparse array".to_owned()));
     }
-    // As in Redis, an empty table is an object.
     Ok(if length == 0 { None } else { Some(length) })
 }
 

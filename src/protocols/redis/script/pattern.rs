@@ -146,8 +146,6 @@ impl<'a> Matcher<'a> {
                 // Only a failed match restores the captures by itself.
                 Some(end) if Some(end) == skipped_end => state.captures.clear(),
                 Some(end) => return Ok(Some(start..end)),
-                // If the pattern starts with a repeated set, its leading run, it would also fail at
-                // every other offset within this run of such bytes.
                 None => {
                     if let Some(set) = &self.leading_run
                         && !self.is_anchored

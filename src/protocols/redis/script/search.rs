@@ -60,8 +60,7 @@ fn find(call: &Call<'_>) -> mlua::Result<MultiValue> {
     }
 
     // A pattern without special characters needs no matcher. Unlike Lua's plain search, this one
-    // takes linear time. The price per pattern byte is an estimate that covers the scan for special
-    // characters and the setup of the search. The searched text is paid for afterwards.
+    // takes linear time. The searched text is paid for afterwards.
     call.budget.charge(pattern.len() * 2)?;
     let [_, _, _, plain_argument] = &call.arguments;
     let is_plain = !matches!(plain_argument, Value::Nil | Value::Boolean(false));

@@ -69,7 +69,6 @@ impl StructureOp {
         template: Option<&Put>,
         overlay: &mut KeyOverlay<'_>,
     ) -> Result<Reply, KeyNotLoaded> {
-        // `type_error` is WRONGTYPE, unless the arguments are invalid too.
         let (mut structure, old_payload) = match overlay.key(name)? {
             KeyState::Free => (self.empty(), None),
             KeyState::Held { payload, .. } => match Structure::of(&payload) {
@@ -82,7 +81,7 @@ impl StructureOp {
             // fail.
             KeyState::Other(_) if template.is_none() => (self.empty(), None),
             // Such a lock cannot be written. No script or transaction expects this error, so it
-            // becomes `Rejected`, which aborts them and discards their earlier writes.
+            // becomes `Rejected`.
             KeyState::Other(_) => {
                 return Ok(match self.type_error(arguments) {
                     Reply::Error(text) => Reply::Rejected(text),
@@ -94,7 +93,6 @@ impl StructureOp {
         // The command changes only this decoded copy, so an error leaves the key unchanged.
         let reply = match self.run(&mut structure, arguments) {
             Ok(reply) => reply,
-            // As in Redis, an error in the arguments takes precedence over WRONGTYPE.
             Err(error_reply) if error_reply == wrong_type() => {
                 return Ok(self.type_error(arguments));
             }
