@@ -93,7 +93,6 @@ impl WatchedCert {
             return;
         }
 
-        // The other labels are those of the CA and the CRLs.
         let [listener, ..] = self.labels;
         let certificate = self.cert_store.path().display();
         if left_s <= 0 {
@@ -140,7 +139,6 @@ pub(super) async fn refresh(mut certs: Vec<WatchedCert>, metrics: Arc<Metrics>) 
             tracing::info!("reloaded the certificate revocation list");
         }
 
-        // Export the seconds until expiry for the certificates that clients have presented.
         let clients = certs.iter().flat_map(|cert| cert.cert_store.clients.left_s(now_s()));
         metrics.client_certificates(clients.collect());
 

@@ -41,7 +41,6 @@ pub(crate) async fn download(document: DocumentRequest) -> Result<Vec<u8>, Strin
         Ok(response) => response,
         Err(error) => {
             let reason = describe_without_address(&error);
-            // An issuer can have its own CA, so it gets other advice than the general one.
             return Err(if reason == UNTRUSTED { UNTRUSTED_ISSUER } else { reason }.to_owned());
         }
     };

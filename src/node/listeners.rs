@@ -316,7 +316,6 @@ pub(super) async fn serve_clients(
 
         // The deadline starts now, so it includes the wait of a former leader.
         let deadline = sleep(LAME_DUCK_DEADLINE);
-        // A former leader must still respond to the requests that followers have forwarded to it.
         if has_transferred {
             sleep(FORMER_LEADER_WAIT).await;
         }

@@ -36,8 +36,7 @@ impl Acceptor for SameUserListener {
                 let (stream, from) = Acceptor::accept(&mut self.listener).await?;
                 let remote_address = from.parse().map_err(io::Error::other)?;
 
-                // `is_own` checks that the remote socket belongs to this user or root. It reads the
-                // kernel's socket table, which blocks.
+                // `is_own` reads the kernel's socket table, which blocks.
                 let is_own = self.is_own;
                 let check =
                     tokio::task::spawn_blocking(move || is_own(remote_address, local_address));

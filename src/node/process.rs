@@ -51,10 +51,7 @@ async fn run_all(
     let params =
         StartParams { config: config.clone(), host, metrics, traces: traces.clone(), stop };
 
-    // `serving` signals that the node accepts client connections.
     let connect_to_system = move |node: &mut Node, serving| {
-        // Accept the emergency token whose hash is in the configuration, and reload the hash on
-        // SIGHUP, so that a locked-out operator can regain access without a restart.
         break_glass::install(node, &config);
         let NodeParts { service, replicator, .. } = node.parts.clone();
         node.tasks.spawn(systemd::report_start(service, replicator, serving));

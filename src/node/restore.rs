@@ -64,8 +64,7 @@ pub fn restore(
     let now_ms = clock::wall_ms();
     let mut records = RestoredRecords::default();
     let amend = |machine: &mut Machine, summary: &Summary| {
-        // `access` says whether to keep the credentials. They age by the time since the backup, so
-        // that expired ones are not revived.
+        // The credentials age by the time since the backup, so that expired ones are not revived.
         let written_ms = source.written_wall_ms(summary).unwrap_or(now_ms);
         let source_age_ms = now_ms.saturating_sub(written_ms);
         records = carry_over(machine, options.access, source_age_ms);
@@ -78,7 +77,6 @@ pub fn restore(
             record_replaced_cluster(machine, summary.cluster_id);
         }
     };
-    // `given` is the operator's bound on the fencing tokens that were granted after the backup.
     let prepared = restore::prepare(dir, source, options.given, now_ms, amend, on_progress)
         .map_err(context("restore"))?;
     Ok((prepared, records))
@@ -92,7 +90,6 @@ pub(crate) async fn install_restored_state(
     local: &LocalNode,
     connector: Arc<dyn Connector>,
 ) -> Result<Identity, NodeError> {
-    // The seed is the state that a restore has prepared. Its source is the cluster of the backup.
     let action = "start from the restored state";
     let Some(seed) = restore::load_seed(dir, &identity).map_err(context(action))? else {
         return Ok(identity);

@@ -84,7 +84,6 @@ async fn start_and_serve(
     let admin = OptionFuture::from(admin).await.transpose()?;
     let NodeParts { service, replicator, .. } = node.parts.clone();
     node.tasks.spawn(signal_when_ready(Arc::clone(&service), ready));
-    // The callback can wait for `serving`, for example to notify systemd.
     on_start(&mut node, serving.clone());
 
     // A failure to listen stops the node, and is returned after the shutdown.

@@ -151,8 +151,6 @@ async fn become_member(
 
     let (node_id, join_token) =
         first_start.resolve_id(config, store.identity.as_ref(), store.is_restored)?;
-    // A peer certificate for another node id fails the start of a new node, which could never join.
-    // A node that has an identity is a member, and only warns until the certificate is replaced.
     let connector = host.connector(node_id, store.identity.is_some())?;
     let addresses =
         initial_members(config).into_iter().map(|(id, member)| (id, member.peer_address));
@@ -196,7 +194,6 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let raft = build_raft(params, &peers, log, state).await?;
     // A node with a reverted disk must be rejected before Raft runs, and lets it vote.
     peer_check::handshake_with_members(&identity, &peers, &machine).await?;
-    // The reserve is disk space that the node sets aside, and frees when the disk is nearly full.
     host.allocate_reserve().map_err(context("allocate the disk reserve"))?;
 
     let hung_disk = Arc::new(HungDiskDetector::new(log.observer()));
@@ -211,19 +208,16 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     // Peers forward their requests over connections that this node dials.
     tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
 
-    // Start Raft and the log purger. The random number seeds the election jitter.
+    // Start Raft and the log purger.
     settings::run(&raft, host.random_u64(), machine.snapshots(), log.bytes()).await;
-    // In a new cluster, the initial member with the lowest id gives Raft its first membership.
     initialise(&identity, &raft).await?;
     // This is not among `tasks`, which a shutdown aborts: its result says whether Raft has failed.
     let replicator_task = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
     tasks.spawn(peer_check::stop_if_rejected(Arc::clone(local), raft.clone(), stop.clone()));
 
     let addresses = own_addresses(config, local.node_id);
-    // An advertised port that differs from the listening port may be a configuration mistake.
     startup::warn_of_other_ports(config, addresses.as_ref());
     spawn_membership_tasks(&mut tasks, &service, &replicator, &peers, addresses);
-    // A node that serves Redis clients has to poll the clocks of the voters.
     spawn_service_tasks(&mut tasks, &service, &audit, !config.redis_address.is_empty());
     tasks.spawn(disk::watch(Arc::clone(host), Arc::clone(&replicator), Arc::clone(metrics)));
     tasks.spawn(disk::watch_syncs(
@@ -282,30 +276,23 @@ fn spawn_service_tasks(
         let observer = Arc::clone(audit);
         service.on_call(Box::new(move |request| observer.called(request, clock::wall_ms())));
 
-        // This logs the counts of retried requests, and the quota rejections in the readings.
         let audit = Arc::clone(audit);
         let service = Arc::clone(service);
         tasks.spawn(async move {
             audit.write_counts_periodically(|| service.meter_readings(), clock::wall_ms).await;
         });
     }
-    // While this node is the leader, it downloads the keys of the JWT issuers.
     service.fetch_keys_with(Box::new(|document| Box::pin(issuer_documents::download(document))));
 
     let task_service = Arc::clone(service);
-    // This polls the clocks of the voters, which only Redis clients and JWTs need.
     tasks.spawn(async move { task_service.watch_clocks(serves_redis).await });
     let task_service = Arc::clone(service);
-    // This reports long-lived credentials that are about to expire.
     tasks.spawn(async move { task_service.watch_credential_expiry().await });
     let task_service = Arc::clone(service);
     tasks.spawn(async move { task_service.run_leader_tasks().await });
     let task_service = Arc::clone(service);
-    // This detects the credential changes that arrive with a snapshot instead of a log entry.
     tasks.spawn(async move { task_service.watch_credentials().await });
     let task_service = Arc::clone(service);
-    // This detects pauses of the whole process, such as a suspended VM. A request that is read
-    // after a pause may be much older than it appears.
     tasks.spawn(async move { task_service.watch_pauses().await });
 }
 
@@ -333,9 +320,6 @@ fn spawn_membership_tasks(
         });
     }
     let replicator = Arc::clone(replicator);
-    // Nodes that lost their disks may have bootstrapped while the surviving members were down. Both
-    // clusters would grant the same locks, so the new one stops, unless its age shows that it is
-    // established.
     tasks.spawn(peer_check::stop_if_older_cluster_returns(Arc::clone(&peers.local), move || {
         replicator.cluster_age()
     }));
@@ -410,7 +394,6 @@ async fn open_state(
     let host = Arc::clone(host);
     let log = store.log.clone();
     let loading = blocking(move || {
-        // The stored state is used only if the log continues from its position.
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         host.open_state(cluster_id, snapshots, &facts)
     });
@@ -425,8 +408,7 @@ async fn build_raft(
     state: StateMachine,
 ) -> Result<RaftHandle, NodeError> {
     let config = &params.config;
-    // The random number seeds the election jitter. Through `newest`, the network watches the latest
-    // vote and entry that were submitted to the log.
+    // The random number seeds the election jitter.
     let building = settings::build(
         peers.local.node_id,
         params.host.random_u64(),
@@ -450,7 +432,6 @@ fn audit(
     machine: &MachineHandle,
     metrics: &Arc<Metrics>,
 ) -> io::Result<Arc<Audit>> {
-    // An empty path disables the audit log.
     if config.audit_file.as_os_str().is_empty() {
         return Ok(Audit::off(Arc::clone(metrics)));
     }

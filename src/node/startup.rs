@@ -89,8 +89,6 @@ impl FirstStart {
                  cluster"
             );
         }
-        // A node without data waits for other nodes, which the operator may start only after
-        // systemd has seen this startup complete.
         if store.identity.is_none() {
             systemd::report_first_start();
         }

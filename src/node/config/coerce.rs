@@ -69,7 +69,6 @@ pub(super) fn merge(
     }
 
     for (name, raw) in variables {
-        // Unknown names are ignored, because the CLI and users' scripts use the same prefix.
         let Some(setting) = setting(defaults, &name) else { continue };
         if text::value(&raw).is_empty() {
             continue;
