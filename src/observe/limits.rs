@@ -96,8 +96,6 @@ impl LimitMetrics {
                 &["of"],
                 "Total lifetime of a certificate, CA or CRL of this node, in seconds",
             ),
-            // This is not a metric. `set_clients` stores the seconds until each client certificate
-            // expires here, and each scrape copies them into `clients`.
             clients_left_s: Mutex::default(),
         }
     }
@@ -116,19 +114,14 @@ impl LimitMetrics {
         for stoppage in &state.stoppages {
             self.stoppages.get_or_create(&[("reason", stoppage.label())]).set(1);
         }
-        // `fills` has the utilization of each cluster-wide limit. The set of limits is fixed, so
-        // these series need no clearing.
+        // The set of limits is fixed, so these series need no clearing.
         for (limit, utilization) in &state.fills {
             self.limit_used.get_or_create(&[("limit", *limit)]).set(utilization.used);
             self.limit_max.get_or_create(&[("limit", *limit)]).set(utilization.limit);
         }
-        // `usage` has each identity's use of shared resources, such as locks and connections, with
-        // its quotas and its number of rejections.
         self.identities.update(&state.usage);
-        // Short-lived credentials are only counted. The others report the seconds until expiry.
         self.short_lived.set(state.credentials.short_lived as u64);
         replace(&self.tokens, &state.credentials.left_s);
-        // The seconds until each client certificate expires.
         replace(&self.clients, &clients);
 
         let mut key_ages = Vec::new();
@@ -139,7 +132,6 @@ impl LimitMetrics {
         }
         replace(&self.issuer_keys_age, &key_ages);
         replace(&self.issuer_fetch_failing, &fetch_failures);
-        // An identity is open if any user of github.com or gitlab.com can authenticate as it.
         let open: Vec<_> = state.open_identities.iter().map(|name| (name.clone(), 1)).collect();
         replace(&self.open_credentials, &open);
 

@@ -144,7 +144,6 @@ impl Head {
         // Remove the closing brace, because the hash follows as the last field.
         body.pop();
         let hash = sha256_hex(&body);
-        // `more` is the number of lines that are still to follow for the log entry `index`.
         let LinePosition { cluster, index, more, .. } = position;
         *self = Self { line: number, cluster: cluster.to_owned(), index, more, hash };
 

@@ -71,7 +71,6 @@ impl AuditFile {
             sidecar,
             head: Head::default(),
             lost_lines: None,
-            // A failed write sets this to the range of log entries whose lines it could not add.
             missing: None,
             rotation: None,
         };
@@ -106,7 +105,6 @@ impl AuditFile {
 
     /// Writes the `began` line for a node that has applied the log up to `applied`. If the file
     /// stops at an earlier entry, a `gap` line is written first, and that gap is returned.
-    /// The caller counts the entries of the gap in a metric.
     pub(super) fn begin(&mut self, applied: u64) -> io::Result<Option<Gap>> {
         // A new file has no gap, and neither has a file whose indexes refer to another cluster.
         let is_same_cluster = self.head.cluster == self.cluster;
@@ -174,7 +172,6 @@ impl AuditFile {
         // The sidecar, a copy of the last line, is written second. If it were ahead, a restart
         // would report lost lines.
         let last_line = text.trim_end().rsplit('\n').next().unwrap_or_default();
-        // The sidecar needs no truncation, because only its first line is read.
         self.sidecar.write_all_at(format!("{last_line}\n").as_bytes(), 0)?;
 
         // Only now does the file have the new lines, including the reports of entries that could
@@ -192,8 +189,8 @@ impl AuditFile {
     fn format_lines(&self, batches: &[Batch]) -> (String, Head) {
         let mut head = self.head.clone();
         let mut text = String::new();
-        // A gap is a range of log entries without records. This one remains from a failed write.
-        // Its line keeps the index that the file has reached, which the batches then advance.
+        // The line of this gap keeps the index that the file has reached, which the batches then
+        // advance.
         if let Some(gap) = self.missing {
             head.append(
                 &mut text,
@@ -202,8 +199,7 @@ impl AuditFile {
             );
         }
 
-        // Lost lines are those that an earlier process wrote, but that the file lacks. They are
-        // reported once, as the first record of the first batch.
+        // Lost lines are reported once, as the first record of the first batch.
         let mut lost_record = self.lost_lines.map(|(from, to)| AuditRecord::lost(from, to));
         for batch in batches {
             if let Some(gap) = batch.missing {
@@ -278,8 +274,7 @@ fn read_sidecar(sidecar: &mut File) -> io::Result<Option<Head>> {
 
 /// Reads the head from the last complete line, and truncates any incomplete line after it.
 ///
-/// The head is the number and hash of that line, from which the hash chain continues. After `None`,
-/// the caller keeps its current head, so that the chain spans a rotation.
+/// After `None`, the caller keeps its current head, so that the chain spans a rotation.
 fn recover_head(file: &mut File, path: &Path) -> io::Result<Option<Head>> {
     // The tail must have room for one complete line and an incomplete one after it.
     let length = file.metadata()?.len();

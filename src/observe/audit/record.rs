@@ -159,7 +159,6 @@ impl AuditRecord {
         let summary = match request.end {
             CallEnd::Answered(response) => ResultSummary::of(response),
             CallEnd::Failed(error) => ResultSummary::without_locks(error_label(error)),
-            // The client disconnected before the response.
             CallEnd::Abandoned => ResultSummary::without_locks("unheard"),
         };
 
@@ -179,7 +178,6 @@ impl AuditRecord {
 
         if let Some(jwt) = request.jwt {
             record.subject.clone_from(&jwt.subject);
-            // `run` identifies the CI run, job or pod for which the JWT was issued.
             record.run.clone_from(&jwt.run);
         }
         record.token = summary.token;
@@ -446,7 +444,6 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
             let action = match ended.token {
                 Some(_) if ended.name.frozen().is_some() => "thawed",
                 Some(_) => "ended",
-                // An operator has forced the waiter out of the queue.
                 None if ended.is_removed_waiter() => "left-queue",
                 // The lease never held the lock, and no operator was involved.
                 None => return None,

@@ -101,8 +101,7 @@ impl Rotation {
     /// Returns `None` if the node does not rotate this file. Call it before the first line is
     /// written.
     pub(super) fn begin(file: &Path, retention: Retention) -> io::Result<Option<Self>> {
-        // No policy is configured, and the file was started without rotation. An upgrade must not
-        // start to delete records that the operator expects to keep.
+        // No policy is configured, and the file was started without rotation.
         if retention.is_undecided(file) {
             tracing::warn!(
                 file = %file.display(),
@@ -160,8 +159,7 @@ impl Rotation {
         self.create_directory()?;
         let rotated_files = rotated(&self.file)?;
 
-        // Keep the newest files that fit next to the current file and a full successor. A file is
-        // full at `bytes_max / PARTS`.
+        // Keep the newest files that fit next to the current file and a full successor.
         let mut total_bytes = fs::metadata(&self.file)?.len() + self.bytes_max / PARTS;
         for (_, path) in rotated_files.iter().rev() {
             total_bytes = total_bytes.saturating_add(fs::metadata(path)?.len());
