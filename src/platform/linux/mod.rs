@@ -75,7 +75,6 @@ impl Platform for Linux {
     }
 
     fn adopt_orphans(&self) {
-        // `adopts_orphans` reads the result back from the kernel.
         let _ = process::set_child_subreaper(Some(process::getpid()));
     }
 
