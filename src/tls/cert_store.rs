@@ -312,7 +312,6 @@ pub fn verify_chain(
 }
 
 /// Parses and validates the contents of the files, and builds the rustls configurations.
-/// `protocols` lists the ALPN protocols in order of preference.
 fn load(
     files: &TlsPaths,
     contents: Contents,
@@ -385,7 +384,6 @@ fn server_config(
         .map_err(|error| TlsFileError(error.to_string()))?;
     let builder = match verifier {
         Some(verifier) => {
-            // The wrapper only records the name in each rejected certificate, for the log.
             builder.with_client_cert_verifier(Arc::new(NameRecordingVerifier(verifier)))
         }
         None => builder.with_no_client_auth(),
