@@ -46,7 +46,6 @@ fn ranges(text: &str) -> impl Iterator<Item = Range<usize>> {
         while let Some(offset) = bytes[search_from..].windows(3).position(is_header_start) {
             let start = search_from + offset;
             let header_end = segment_end(bytes, start);
-            // The minimum length excludes file names like `eyJ.tar.gz`.
             if header_end - start >= HEADER_CHARS_MIN
                 && let Some(payload_end) = next_segment_end(bytes, header_end)
                 && let Some(signature_end) = next_segment_end(bytes, payload_end)

@@ -80,7 +80,6 @@ pub fn check(name: &str) -> Result<(), String> {
             let position = describe_character(at, character);
             return Err(format!("{position} SPACE at the start or end of a segment; remove it"));
         }
-        // An invisible character is allowed where it changes how its neighbors look, as in emoji.
         if let Some(unicode_name) = invisible_name(character)
             && !affects_rendering(&characters, at)
         {
@@ -94,7 +93,6 @@ pub fn check(name: &str) -> Result<(), String> {
         }
     }
 
-    // An accented letter has several encodings that look the same. Only the NFC form is allowed.
     check_nfc(&characters)
 }
 
