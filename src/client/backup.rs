@@ -68,7 +68,6 @@ impl Client {
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
-        // The generation numbers the client's identities, and tells which one a node rejected.
         self.nodes.reload_identity().await;
         let mut generation = self.nodes.credentials.generation();
         let mut attempt_log = self.attempt_log();
@@ -96,7 +95,6 @@ impl Client {
                 }
             };
 
-            // A 429 for the request rate is retried after a pause, and uses up no attempt.
             if let Ok(BackupStart::Rejected(response)) = &result
                 && attempt_log.pause_for_rate(node, response, &hedge_config)
             {

@@ -192,9 +192,7 @@ impl Client {
     }
 
     /// Sends an acquire in the cheapest way that its wait allows: as a plain request, as a brief
-    /// wait on the multiplexed connection, or with an event stream. If the nodes reject the
-    /// client's current identity (token or certificate), `acquire_with_reauth` may call this
-    /// function again with another identity.
+    /// wait on the multiplexed connection, or with an event stream.
     async fn acquire_with_current_identity(
         &self,
         path: &str,
@@ -225,8 +223,6 @@ impl Client {
         request.wait_ends_at = end_of_wait(wait);
         hedge_config.wait_ends_at = request.wait_ends_at;
         let mut attempt_log = self.attempt_log();
-        // `Resend` continues a named holder's wait. The node may still count the replaced wait
-        // toward the quota, so a 429 is not final.
         attempt_log.replaces_wait = id_source == IdSource::Resend;
 
         // A brief wait lasts only as long as the node allows on the multiplexed connection. It
@@ -241,9 +237,7 @@ impl Client {
             return Ok(response);
         }
 
-        // A long wait needs a connection of its own, on which `waits_briefly` has no effect. It is
-        // charged to the budget (lane) for waits, so that it cannot use up the connections of
-        // renewals.
+        // A long wait needs a connection of its own, on which `waits_briefly` has no effect.
         request.may_multiplex = false.into();
         request.lane = Lane::Waiting;
         Box::pin(self.wait_on_stream(&request, hedge_config, attempt_log, on_queued, generation))
@@ -380,8 +374,8 @@ impl Client {
             };
             attempt_log.is_ambiguous = was_ambiguous;
 
-            // A 429 for the request rate is retried if the wait lasts long enough. `hedge` makes
-            // the pause before its next attempt. The node is healthy, so it keeps its rank.
+            // A 429 for the request rate is retried if the wait lasts long enough. The node is
+            // healthy, so it keeps its rank.
             if let Err(AttemptError::Busy(response)) = &result
                 && attempt_log.pause_for_rate(node, response, &hedge_config)
             {

@@ -64,10 +64,6 @@ impl Client {
     }
 
     /// Sends an acquire and waits for its response.
-    ///
-    /// `id_source` says where the request id came from, and thus whether the request may be a
-    /// retry. Only for a new id does `acquire_in_cluster` first try a brief wait on the multiplexed
-    /// connection, because a retry may be queued already.
     pub(crate) async fn send_acquire(
         &self,
         acquire: EncodedAcquire<'_>,
@@ -76,10 +72,8 @@ impl Client {
         let EncodedAcquire { path, mut body, mut wait, id_source, key } = acquire;
         let client = self.bound();
 
-        // The process has a limited number of connections for waits, and a ticket is a place in the
-        // queue for one. It keeps the connection until this function returns. A request without a
-        // wait is brief, and the cleanup of a cancelled acquire has its own limit. `key` identifies
-        // the cluster and the requested locks.
+        // A request without a wait is brief, and the cleanup of a cancelled acquire has its own
+        // limit.
         let needs_ticket = !wait.is_zero() && id_source != IdSource::Cleanup;
         let ticket = if needs_ticket { Some(self.wait_queue.join(key)) } else { None };
 
@@ -120,7 +114,6 @@ impl Client {
     ) -> Result<LocalOutcome, ClientError> {
         let mut request =
             ApiRequest::new(Method::POST, path, with_wait(body, 0)?, RetryPolicy::Hedged);
-        // A poll does not wait for the lock, but retries a rate rejection until the wait ends.
         request.wait_ends_at = end_of_wait(deadline.saturating_duration_since(Instant::now()));
 
         // Set once a poll, or a hedged copy of it, has no response and may still acquire the lock.
@@ -131,7 +124,6 @@ impl Client {
         // immediately.
         loop {
             self.nodes.refresh_identity_if_due();
-            // The generation numbers the client's identities, and tells which one a node rejected.
             let generation = self.nodes.credentials.generation();
             let sent_at = since_boot();
             let result = match self.send_hedged(&request).await {

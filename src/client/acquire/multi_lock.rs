@@ -65,7 +65,6 @@ impl Client {
     }
 
     /// Sends an acquire, and cleans up in the background if the caller does not get its outcome.
-    /// `route` selects the single-lock or multi-lock endpoint, which the cleanup must use too.
     /// Returns the leases, and the local deadline until which the client may assume that it holds
     /// all of them.
     async fn acquire_by(
@@ -81,15 +80,13 @@ impl Client {
 
         // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
         // It may stem from an earlier request, so cancellation must not release it.
-        // `IdSource::Application` turns the cleanup off. It also marks the request as a possible
-        // retry, which may be queued already and so waits on a dedicated connection from the start.
+        // `IdSource::Application` turns the cleanup off.
         let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
         if is_persistent {
             id_source = IdSource::Application;
         }
 
-        // When dropped, `pending` leaves the queue and releases any grant. A success or a definite
-        // failure disarms it.
+        // A success or a definite failure disarms `pending`.
         let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
         if request.terms.once.is_some() {
             // `once` grants the lock once per tick of a scheduled job. A release would record a
@@ -125,10 +122,8 @@ impl Client {
             body: encode(request)?,
             wait: Duration::from_millis(request.request.wait_ms.unwrap_or(0)),
             id_source,
-            // Requests for the same locks share a queue if they have to wait in this process.
             key: self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str())),
         };
-        // The options of the request determine the feature level that the cluster must have.
         let client = self.requiring_level(request.terms.required_level());
         let ((status, body), sent_at) = client.send_acquire(acquire, &mut on_queued).await?;
         let granted: Leases = decode_at(client.required_level, status, &body)

@@ -52,14 +52,11 @@ impl Client {
         mut request: AcquireRequest,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), ClientError> {
-        // This generates a request id if there is none. With the application's own id, there is no
-        // cleanup, because the application may retry with it.
         let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
-        // `pending` cleans up if this future is dropped, or if the outcome stays unknown. It may
-        // have to resend the request for that. It takes the multi-lock form, and the route leads
-        // back to the single-lock endpoint.
+        // `pending` takes the multi-lock form, and the route leads back to the single-lock
+        // endpoint.
         let mut pending = PendingAcquire::new(self, id_source, Route::PreferSingleLock, || {
             to_multi_lock(name, &request)
         });
@@ -68,11 +65,8 @@ impl Client {
             on_queued(queued);
         };
 
-        // `pending.client()` is a clone that records whether a copy of the request may have taken
-        // effect. The cleanup runs only in that case.
         let result = pending.client().acquire_one(name, &request, id_source, on_queued).await;
 
-        // After an error, the cleanup stays armed only if the lock may have been granted.
         match &result {
             Ok(_) => pending.disarm(),
             Err(failure) => pending.record_error(failure),
@@ -81,8 +75,7 @@ impl Client {
     }
 
     /// Sends a request that has a request id. Returns the lease, and the local deadline until which
-    /// the client may assume that it holds it. `id_source` says who chose the request id. The
-    /// caller is responsible for any cleanup.
+    /// the client may assume that it holds it. The caller is responsible for any cleanup.
     pub(crate) async fn acquire_one(
         &self,
         name: &str,
@@ -111,8 +104,6 @@ impl Client {
             self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
         }
 
-        // The local deadline includes the time in the queue only for a new id. A retry may have
-        // been queued before `sent_at`.
         let lease_deadline = id_source.lease_deadline(sent_at, &lease);
         Ok((lease, lease_deadline))
     }

@@ -156,7 +156,6 @@ impl Watch<'_> {
     /// The revision up to which all events have been returned, as reported by the nodes. A later
     /// watch can resume after it.
     pub fn revision(&self) -> Option<u64> {
-        // Heartbeats advance the revision of the stream beyond that of the last event.
         if let Some(stream) = &self.stream
             && let Some(revision) = stream.events.complete_to()
         {
@@ -225,7 +224,6 @@ impl Watch<'_> {
             }
             self.stream = None;
 
-            // Avoid a busy loop if every node closes the stream immediately.
             sleep(jitter(RECONNECT_DELAY_MAX)).await;
         }
     }

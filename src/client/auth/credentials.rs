@@ -211,7 +211,6 @@ impl Credentials {
             self.reloaded_at_ms.store(ms(since_boot()), Relaxed);
             let source = Arc::clone(source);
 
-            // The guard clears `is_reloading` when the source returns or panics.
             let reload_guard = ReloadGuard(Arc::clone(&self.current));
 
             // A result that arrives after the timeout is still stored, for later requests. If no

@@ -55,7 +55,6 @@ impl Identity {
         audience: &str,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, IdTokenError> {
-        // `text::value` strips whitespace and quotes. An empty audience means that it is not set.
         let audience = text::value(audience);
         if audience.is_empty() {
             return Ok(self);

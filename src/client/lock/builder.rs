@@ -63,10 +63,7 @@ impl Client {
             .map(|name| ClaimRequest { name: name.into(), ..ClaimRequest::default() })
             .collect();
 
-        // Defaults that the builder's methods can change. The grace period keeps the request queued
-        // while the client reconnects to another node. Empty metadata means the same as `None`.
-        // Without `stop_before`, the guard reports a loss a third of the TTL before the local
-        // deadline.
+        // Defaults that the builder's methods can change. Empty metadata means the same as `None`.
         let request = AcquireManyRequest {
             locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
@@ -269,11 +266,8 @@ impl LockBuilder {
                 // The grant was already lost when it arrived (a late grant), so try again. Once the
                 // time for that is over, `acquire_with_new_request` returns an error instead.
                 Ok(None) => had_late_grant = true,
-                // The request has dropped out of the queue, but the caller still has time.
                 Err(ClientError::Refused(problem)) if should_requeue(&problem, wait, remaining) => {
                 }
-                // The discarded grant's own lock-delay or minimum hold time may block the lock, so
-                // `lock-held` and `wait-timeout` must not suggest that another client has it.
                 Err(error) if had_late_grant => {
                     return Err(error.after_late_grant().unwrap_or(error));
                 }
@@ -291,11 +285,8 @@ impl LockBuilder {
     ) -> Result<Option<LockGuard>, ClientError> {
         let request = self.new_request(wait);
 
-        // No other call has this request id. A cleanup may therefore release its grant, and its
-        // time in the queue counts toward the local deadline.
+        // No other call has this request id.
         let id_source = IdSource::Generated;
-        // One lock without acquire options uses the single-lock endpoint, which is faster than the
-        // multi-lock endpoint.
         let route = Route::PreferSingleLock;
 
         // When dropped, `pending` leaves the queue and releases any grant, unless it is disarmed.

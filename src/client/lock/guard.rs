@@ -85,8 +85,7 @@ impl Client {
         }
     }
 
-    /// Starts the task that renews the leases, and returns their guard. `trust` is their local
-    /// deadline, and `stop_before` is how long before it the guard reports the lock as lost.
+    /// Starts the task that renews the leases, and returns their guard.
     pub(crate) fn start_guard(
         &self,
         leases: Vec<Lease>,
@@ -134,8 +133,7 @@ impl LockGuard {
 
     /// Whether the lock is held and not about to be lost.
     pub fn is_held(&self) -> bool {
-        // Only the client of a `TestCluster` has `revocations`, the tokens that its test has
-        // force-released. The test expects that to take effect before the keep-alive task has run.
+        // A test expects a force release to take effect before the keep-alive task has run.
         if let Some(revocations) = &self.client.revocations
             && self.leases.iter().any(|lease| revocations.borrow().contains_key(&lease.token))
         {

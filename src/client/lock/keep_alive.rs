@@ -250,8 +250,6 @@ impl KeepAlive {
         mut release_receiver: oneshot::Receiver<ReleaseRequest>,
     ) {
         // A real cluster does not notify a holder, so a failed renewal reveals the loss.
-        // `until_revoked` completes only with the test cluster of `testing`, which reports a force
-        // release at once.
         let binding = self.client.binding();
         let until_lost = async {
             tokio::select! {
@@ -318,14 +316,11 @@ impl KeepAlive {
         let mut extended_at = since_boot();
 
         loop {
-            // Align the renewals of this client's locks, so that they are batched. The phase is
-            // random, so that different clients do not align.
             let phase = self.client.nodes.renewal_phase;
             let start = self.state.borrow().lease_deadline.counted_from;
             sleep_until(align_renewal(start, plan.renew_at, phase)).await;
 
             let sent_at = since_boot();
-            // The response also reports whether another client has requested one of the locks.
             let (lease_deadline, competing_request) = match self.renew(plan).await {
                 Ok(renewed) => renewed,
                 Err(loss) => return loss,
@@ -344,8 +339,7 @@ impl KeepAlive {
                 extended_at = now;
             }
 
-            // The notice is the time between the report of a loss and the deadline. Passing it on
-            // keeps it from shrinking as a capped deadline approaches.
+            // Passing the notice on keeps it from shrinking as a capped deadline approaches.
             plan = RenewalPlan::new(lease_deadline, self.stop_before, plan.notice);
             let state = GuardState::new(lease_deadline, competing_request, plan);
             self.state.send_replace(GuardState { is_at_max_hold, ..state });

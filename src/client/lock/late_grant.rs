@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 impl Client {
     /// Renews new leases if little of their local deadline `trust` is left, and returns the
     /// deadline. Fails, without releasing the leases, if the grant arrived so late that its guard
-    /// would report a loss at once. A guard does that `stop_before` ahead of the deadline.
+    /// would report a loss at once.
     pub(crate) async fn confirm_grant(
         &self,
         leases: &[Lease],

@@ -110,12 +110,9 @@ impl HolderClient {
             ..AcquireManyRequest::default()
         };
 
-        // The holder's name is the default owner, so the metadata identifies the process.
         let has_holder = true;
         default_owner::set_owner(&mut request, has_holder, &self.client.options.identity);
 
-        // `Terms` are the acquire options, such as a priority or a maximum hold time. The only
-        // option needed here is the holder's name, which `acquire_locks` adds.
         let request = WithTerms { request, terms: Terms::default() };
         let (mut granted, _local_deadline) = self.acquire_locks(request, |_position| {}).await?;
 
@@ -179,7 +176,6 @@ impl HolderClient {
             id_source = if result.is_ok() { IdSource::Application } else { IdSource::Resend };
             match result {
                 Ok(Ok((granted, trust))) => {
-                    // No `LockGuard` renews these leases. Check that they are not lost already.
                     match client.confirm_unguarded_grant(&granted.leases, trust).await {
                         Ok(trust) => return Ok((granted, trust)),
                         // Other jobs of the holder may rely on the leases, so none is released.
@@ -191,8 +187,7 @@ impl HolderClient {
                         Err(error) => return Err(error.into()),
                     }
                 }
-                // The grant expired before a node could respond. `discard_grant` fails if there is
-                // no time for another attempt.
+                // The grant expired before a node could respond.
                 Ok(Err(failure)) if may_queue_again && failure.error.is_late_grant() => {
                     client.discard_grant(&[], failure.error).await?;
                     had_late_grant = true;
@@ -200,8 +195,6 @@ impl HolderClient {
                 Ok(Err(failure)) => {
                     let has_dropped_out = has_lost_queue_position(&failure);
                     if !has_dropped_out || !may_queue_again || since_boot() >= deadline {
-                        // After a late grant, its own lock-delay or minimum hold time may block the
-                        // lock, so the error must not blame another holder.
                         let late_grant =
                             failure.error.after_late_grant().filter(|_| had_late_grant);
                         return Err(late_grant.map_or(failure, AcquireError::from));

@@ -31,7 +31,6 @@ impl Endpoint {
     /// Splits an endpoint without validating it, so that a malformed one fails like an unreachable
     /// node. Returns `None` if there is no address.
     pub(crate) fn unchecked(text: &str) -> Option<Self> {
-        // Strip surrounding white space and quotes. `docker --env-file` leaves quotes in a value.
         let text = text::value(text);
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));

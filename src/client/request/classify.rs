@@ -14,7 +14,6 @@ impl Client {
     /// Decides whether a response is final (`Ok`) or a failed attempt that may be retried (`Err`).
     /// This adds the cases that depend on the client to the free function [`classify`].
     pub(crate) fn classify(&self, response: RawResponse) -> Result<RawResponse, AttemptError> {
-        // A `no-leader` response is evidence of a lost quorum, and most others clear that evidence.
         self.nodes.quorum_hint.record_response(&response);
         let (status, body) = &response;
         let credentials = &self.nodes.credentials;
@@ -32,7 +31,6 @@ impl Client {
             // The cluster does not know the signing key of this JWT yet. Fetching it can take
             // longer than a short TTL, so the retry uses the last JWT that the cluster accepted.
             if is_fetching_keys(body) {
-                // The generation identifies the credential to replace, here the current one.
                 credentials.fall_back(credentials.generation());
             }
 
@@ -110,7 +108,6 @@ fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptE
     // A body that is not a problem did not come from a node.
     let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
 
-    // An older node sends no error code, so its response is recognized by the phrase.
     if !has_auth_error(body, ProblemExtensions::JWT_EXPIRED, "JWT has expired") {
         return None;
     }

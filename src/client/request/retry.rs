@@ -209,7 +209,6 @@ impl Client {
         // `/livez`, needs no leader, so its response or silence says nothing about the quorum.
         hedge_config.wait_ends_at = request.wait_ends_at;
         hedge_config.is_local = request.is_local();
-        // Renewals, releases and failure reports are also resent to every node at an interval.
         if request.lane == Lane::Holding {
             hedge_config.resend_interval = Some(self.resend_interval);
         }
@@ -284,14 +283,12 @@ impl Client {
         node: usize,
         send_state: &SendState,
     ) -> Option<Result<RawResponse, AttemptError>> {
-        // That connection serves only small acquires, inspections, renewals and releases.
         if !can_multiplex(&request.method, request.path, &request.body) {
             return None;
         }
 
         // The connection exists only after several requests were in flight at once, and it can
-        // close at any time. In both cases nothing was sent. With `waits_briefly`, an acquire waits
-        // for its lock on this connection, for as long as the node allows.
+        // close at any time. In both cases nothing was sent.
         let binding = self.binding();
         let connection = self.nodes.multiplexed_connection(node, &binding)?;
         let response = connection.send(
@@ -305,7 +302,6 @@ impl Client {
         // A client with this much traffic also gains from sending it directly to the leader.
         self.follow_leader();
 
-        // If the response is overdue or the connection breaks, later requests use new connections.
         let stall_guard = StallGuard::new(&self.nodes, node, request.hedge_delay);
         Some(stall_guard.watch(response).await.inspect(|_| binding.record_node_response()))
     }
@@ -325,7 +321,6 @@ impl Client {
         if !context.is_hedged
             && let Some(mut pooled) = self.nodes.take_from_pool(context.node, &binding)
         {
-            // If this connection stalls or breaks, later requests to the node use new ones.
             let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
             let sending = pooled.send(head(), &request.body, &context.send_state);
             match stall_guard.watch(sending).await {

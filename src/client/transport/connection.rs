@@ -246,7 +246,6 @@ impl HttpConnection {
         send_state.record_sent();
         let response = self.sender.send_request(request).await.map_err(|error| {
             match rejected_certificate_advice(&error) {
-                // A node that rejects the certificate has not read the request.
                 Some(advice) => AttemptError::CertRejected(advice.to_owned()),
                 None => ambiguous(&error),
             }
@@ -260,8 +259,6 @@ impl HttpConnection {
             self.binding.record_node_response();
         }
 
-        // Tell the client's credentials that this token was accepted. They fall back to the last
-        // accepted JWT if the cluster rejects a later one.
         if needs_authentication
             && response.status().is_success()
             && let Some(report) = self.acceptance.take()

@@ -342,7 +342,6 @@ where
             return Err(response_error(status, &body));
         }
 
-        // An overdue response hints at a lost quorum, which error messages then mention.
         call.record_silence(now);
         call.fail_timed_out_attempts(now);
 
@@ -366,14 +365,11 @@ where
             call.start_attempt(now, &attempt);
         }
 
-        // A renewal or release must succeed soon after an outage, but its attempts may be stuck on
-        // connections that never recover. Every node therefore gets a new attempt at an interval.
         if call.resend_at.is_some_and(|resend_at| resend_at <= now) {
             call.resend_to_all_nodes(now, &attempt);
         }
 
-        // A response that has arrived takes precedence over a timer that has also expired. A timer
-        // that fires late, as after a process pause, waits a little longer for unread responses.
+        // A response that has arrived takes precedence over a timer that has also expired.
         let wake_at = call.next_timer(now);
         tokio::select! {
             biased;
@@ -518,7 +514,6 @@ impl<F> HedgedCall<'_, F> {
             return;
         }
 
-        // The deadline would cut the attempt off, and make the outcome of a write unknown.
         if self.config.is_too_late(self.attempt_log, now) {
             self.next_attempt_at = None;
             return;
@@ -799,8 +794,6 @@ impl<F> Drop for HedgedCall<'_, F> {
     /// Demotes the nodes that did not respond, so that later requests start elsewhere. A node that
     /// had very little time keeps its rank, unless this happens repeatedly.
     fn drop(&mut self) {
-        // Dropping an attempt does not recall the request that it has sent, so the outcome of a
-        // write becomes ambiguous.
         if self.in_flight.iter().any(|attempt| attempt.send_state.was_sent()) {
             self.record_unanswered_copy();
         }

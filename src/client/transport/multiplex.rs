@@ -199,8 +199,7 @@ impl MultiplexedConnection {
         state.append(&["content-length: ", itoa::Buffer::new().format(body.len()), "\r\n"]);
 
         // A node responds in order, except to requests with a number. It lets only those wait,
-        // because any other wait would delay all later responses. `last_number` is `None` if the
-        // node does not support numbers.
+        // because any other wait would delay all later responses.
         if waits_briefly && let Some(last_number) = state.last_number {
             let number = (last_number + 1) % CALL_NUMBER_MODULUS;
             state.append(&[CALL_NUMBER_HEADER, ": ", itoa::Buffer::new().format(number), "\r\n"]);

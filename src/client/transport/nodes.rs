@@ -132,8 +132,7 @@ impl Nodes {
             binding: Arc::new(ClusterBinding::new(named_cluster)),
         };
 
-        // The random phase spreads the lease renewals of different clients over time.
-        // It is used modulo the renewal interval, so the bound only has to be large.
+        // The phase is used modulo the renewal interval, so the bound only has to be large.
         let random_ms = with_host(|host| host.random_u128()) % (1 << 32);
         let renewal_phase = Duration::from_millis(u64::try_from(random_ms).unwrap_or_default());
 
@@ -142,11 +141,9 @@ impl Nodes {
             named_cluster,
             request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
-            // Collects evidence of a lost quorum, which error messages then mention.
             quorum_hint: QuorumHint::default(),
             renewal_phase,
             leader_lookup_at_ms: AtomicU64::new(0),
-            // The time that the previous acquire spent in the queue, which predicts the next wait.
             last_wait_ms: AtomicU64::new(0),
             state: Mutex::new(state),
         }
@@ -227,7 +224,6 @@ impl Nodes {
         let leader =
             self.endpoints.iter().position(|node| Some(node.endpoint.address()) == address);
 
-        // The leader may be reachable for its peers, but not for this client.
         if let Some(leader) = leader
             && !self.has_failed_recently(leader)
         {
