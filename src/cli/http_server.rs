@@ -62,9 +62,7 @@ pub(super) async fn start(
     Ok(())
 }
 
-/// Serves each connection in a task of its own. At `CONNECTIONS_MAX`, further connections wait in
-/// the backlog. A failed `accept`, as when file descriptors are exhausted, is retried after a
-/// pause.
+/// Serves each connection in a task of its own.
 async fn accept(listener: TcpListener, handler: Arc<impl Handler>) {
     let mut connections = JoinSet::new();
     loop {

@@ -16,9 +16,7 @@ use crate::cli::{CliError, note};
 /// The metadata key under which `--ci` stores the pipeline.
 pub(super) const PIPELINE_KEY: &str = "pipeline";
 
-/// With `--ci`, fills in the options that the user omitted from a request for the locks `names`. A
-/// pipeline has two names: `in_request` for the server, and `in_metadata` for the CLI, which orders
-/// builds itself below feature level 8.
+/// With `--ci`, fills in the options that the user omitted from a request for the locks `names`.
 pub(crate) fn complete(
     names: &[String],
     mode: Mode,

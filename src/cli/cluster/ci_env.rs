@@ -261,8 +261,6 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
                  --build"
             ));
         };
-        // A run whose number cannot be compared with others, such as that of a tag, is still a
-        // build: `pipeline` then has the error. `reason` is the commit's title or id.
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
@@ -295,12 +293,9 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
             parts.push(format!("#{number}"));
         }
 
-        // Qualifiers are optional variables whose values also separate pipelines.
         parts.extend(self.assignments(system.qualifiers));
         let in_metadata = metadata_pipeline_name(&parts.join(" "));
 
-        // The namespace separates equal names, such as those of two CI servers. The name in the
-        // metadata omits it, because it must equal the name that release 0.3.0 stores.
         parts.extend(self.assignments(system.namespace));
         Ok(PipelineNames { in_request: valid_pipeline_name(&parts.join(" ")), in_metadata })
     }
@@ -318,8 +313,6 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
 
     /// Fails with the reason if a higher number of this kind of run need not mean newer code.
     fn check_ordered(&self, system: &CiSystem) -> Result<(), String> {
-        // The trigger is the event that started the run. Only the listed ones are numbered in
-        // commit order.
         let trigger = self.ordered_trigger(system.trigger, system.ordered_triggers)?;
         // Buildkite has one trigger for all webhooks, so the GitHub event behind it is checked too.
         if let Some(variable) = system.webhook_event {

@@ -159,7 +159,6 @@ impl GlobalArgs {
         // A node without a certificate serves plaintext.
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
-            // `with_tls_to` trusts only this certificate, at any address.
             let identity = Identity::default().with_tls_to(&read(&certificate)?);
             self.identity = identity.map_err(|error| CliError::usage(error.0))?;
             self.tls_mode = TlsMode::Pinned(certificate);
@@ -271,7 +270,6 @@ impl GlobalArgs {
     /// Fetches an ID token from GitHub Actions if there is an audience. An ID token is a JWT with
     /// which the job authenticates, and its audience names the service for which it is valid.
     fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
-        // For an empty audience, `with_audience` fetches nothing and returns the identity as it is.
         let audience = self.audience()?.unwrap_or_default();
 
         // An enclosing `oarlock run` passes down its own token as `AUDIENCE JWT`. That is of use

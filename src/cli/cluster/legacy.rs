@@ -79,8 +79,7 @@ pub(crate) async fn downgrade_reservation(
     request: &LockRequest,
 ) -> Result<LockRequest, CliError> {
     // The TTL of a holder applies to its persistent locks, which outlive the command that acquired
-    // them, and to those for which it waits. A lease that is `inside` belongs to a running command,
-    // and has its own TTL.
+    // them, and to those for which it waits.
     if let Some(state) = holder.inspect().await?
         && state.ttl_ms.is_some()
     {

@@ -61,8 +61,8 @@ fn ordered_build(request: &LockRequest) -> Option<(&str, OrderedBuild)> {
 }
 
 /// Returns the number of `build`, unless the lock tracks the numbers of another pipeline. In that
-/// case, fails if a newer build of its own pipeline came first. This is for a cluster below feature
-/// level 8, which knows no pipelines. With `None`, the caller queues without a build number.
+/// case, fails if a newer build of its own pipeline came first. With `None`, the caller queues
+/// without a build number.
 async fn number_to_send(
     client: &Client,
     request: &LockRequest,

@@ -169,19 +169,15 @@ impl LockRequest {
         // A pool (`--any`) asks for some of the named locks, and grants one by default.
         wire.any = self.options.any.is_some().then_some(true);
         wire.count = self.options.any.filter(|count| *count > 1);
-        // `under` is the lease id of a freeze that the request bypasses.
         wire.under.clone_from(&self.options.under);
         wire.overrides.clone_from(&self.options.override_reason);
         wire.take_over.clone_from(&self.take_over_reason);
-        // `now` skips the wait until the revoked holders can no longer be working.
         wire.now = self.takes_over_now.then_some(true);
-        // A tick is one scheduled run of `--once-per`, which only one host may start.
         wire.once = self.tick;
 
         wire.holder.clone_from(&self.holder);
         wire.held = self.must_be_held.then_some(true);
         wire.background = self.is_background.then_some(true);
-        // The TTL applies either to these locks, or to all persistent locks of the named holder.
         wire.ttl_scope = self.ttl_scope;
         // `inside` gives the leases their own TTL, so that the named holder does not keep them
         // after the command.

@@ -113,8 +113,6 @@ pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<En
         // Runs that have joined one grant share its token and its permits.
         let is_counted =
             grants.iter().any(|other| other.lock == grant.lock && other.token == grant.token);
-        // A grant conflicts if the request can neither hold the lock beside the enclosing runs
-        // (`has_room`) nor join the grant as the same named holder.
         if request.names.contains(&grant.lock)
             && !is_counted
             && !has_room(request, &grant.lock, &inherited)
@@ -126,8 +124,7 @@ pub(crate) async fn blocker(client: &Client, request: &LockRequest) -> Option<En
     }
 
     // The loop has also counted outdated grants, so check room again with only the confirmed
-    // grants. A pool request (`--any`) can do without some of its locks; any other request has no
-    // spare locks.
+    // grants.
     let blocked_locks: Vec<&String> =
         request.names.iter().filter(|lock| !has_room(request, lock, &grants)).collect();
     if blocked_locks.len() as u64 <= request.spare_locks() {
@@ -197,9 +194,8 @@ pub(crate) async fn needs_inherited_name(client: &Client, request: &LockRequest)
     // This command has acquired nothing yet.
     let own_leases = &[];
     for lock in &request.names {
-        // The grants come from an environment variable, which can be outdated. The cluster has to
-        // confirm that the name alone cannot join (`not-held`), and that the enclosing lease
-        // exists.
+        // The cluster has to confirm that the name alone cannot join (`not-held`), and that the
+        // enclosing lease exists.
         if grants.iter().any(|grant| grant.lock == *lock && grant.held_as == *holder_name)
             && has_obstacle(client, &join_only, lock, "not-held").await
             && OtherLeases::read(&holder, own_leases).await.is_ok_and(|leases| leases.enclose(lock))

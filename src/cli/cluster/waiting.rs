@@ -225,8 +225,7 @@ pub(crate) async fn acquire(
     on_queued: impl Fn(bool),
     interrupted: impl Future<Output = Option<Signal>>,
 ) -> WaitEnd {
-    // Fail early if an enclosing `oarlock run` blocks the request and waiting cannot succeed. The
-    // request has not been sent yet, so an interruption has nothing to cancel.
+    // The request has not been sent yet, so an interruption has nothing to cancel.
     tokio::pin!(interrupted);
     tokio::select! {
         biased;
@@ -371,7 +370,6 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
         Err(failure) => matches!(failure.error, ClientError::Refused(_)),
     };
 
-    // Releasing a waiter's lease id removes it from the queue, and each position contains that id.
     // The retry also reports the positions that are not known yet.
     //
     // An `--any` request (a pool) that may only join the grants of its holder is narrowed to the

@@ -123,8 +123,8 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
 
 /// Suggests `--wait` with a suitable value. Returns `None` if the wait would be too long.
 fn suggest_wait(error: &CliError, problem: &Problem) -> Option<Suggestion> {
-    // This is the time for which freezes or a delay block the lock, whatever its holders do. A
-    // freeze is worth waiting for up to a day, and a lock-delay or minimum hold time up to an hour.
+    // A freeze is worth waiting for up to a day, and a lock-delay or minimum hold time up to an
+    // hour.
     let blocked_ms = unavailable_ms(error, problem);
     if blocked_ms > FREEZE_MS_MAX || delay_ms(problem) > DELAY_MS_MAX {
         return None;

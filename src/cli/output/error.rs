@@ -167,8 +167,6 @@ impl CliError {
             return json!(ProblemBody { problem, extensions: &self.extensions });
         }
 
-        // A command can exit with a code of its own, and then names the general one in
-        // `problem_code`.
         let code = self.problem_code.unwrap_or(self.exit_code);
         let (kind, title, status) = match code {
             RETRY_LATER => ("refused", "The command was rejected", 409),

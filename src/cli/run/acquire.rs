@@ -86,23 +86,14 @@ impl RunArgs {
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
         {
-            // A waiter keeps its queue position only if each retry has the same owner. Without a
-            // holder name, the default owner contains the credential's name, which can change.
             resolve_owner(client, owner).await;
         }
 
         let mut request = self.request(&caller);
-        // After a parallel job has failed with `--on-failure keep`, the holder's name alone no
-        // longer joins the lock. An `Inherited` request also lists the leases of the enclosing
-        // runs, and can still join those.
         if nesting::needs_inherited_name(client, &request).await {
             request.lease_kind = HolderLeaseKind::Inherited;
         }
 
-        // An older cluster rejects the newer request fields. The closure then runs again, and sends
-        // an older form. With `--once-per`, the request is for a tick: one scheduled run, which
-        // only one host may start. `sender` is the client for that attempt, and `Legacy` the form
-        // for a cluster below feature level 7.
         let mut sent_options = request.options.clone();
         let mut is_legacy = false;
         let result =
@@ -130,8 +121,6 @@ impl RunArgs {
                 if error.kind() == Some("superseded") && sent_options.pipeline.is_none() {
                     return Err(self.fail_unless_outdated(client, &request, error).await);
                 }
-                // The error stays as it is, unless another host has taken the tick. A legacy
-                // request has no tick, so a holder or a minimum hold time counts as evidence.
                 return Err(self.skip_taken_tick(client, error, is_legacy).await);
             }
         };
@@ -255,9 +244,9 @@ impl RunArgs {
             return error;
         }
 
-        // A tick is one scheduled run. A cluster below feature level 7 (`is_legacy`) has no ticks,
-        // so a minimum hold time marks a finished run. The rejections of old nodes do not mention
-        // it, and it takes another request to find out.
+        // A cluster below feature level 7 (`is_legacy`) has no ticks, so a minimum hold time marks
+        // a finished run. The rejections of old nodes do not mention it, and it takes another
+        // request to find out.
         let is_taken = is_tick_taken(problem, &error.extensions, is_legacy)
             || (is_legacy && skip::is_in_minimum_hold(client, problem).await);
         if !is_taken {
@@ -319,7 +308,6 @@ impl RunArgs {
         // hold time would then keep the lock unavailable although neither ran. With `--min-hold`,
         // the name is therefore safe only for a lock that the holder already has.
         if self.options.min_hold.is_some() {
-            // This command has no lease yet, so there is none to omit (`&[]`).
             let others = OtherLeases::read(&holder, &[]).await?;
             if !self.names.iter().any(|lock| others.cover(lock)) {
                 return Ok(None);
@@ -340,9 +328,6 @@ impl RunArgs {
 
     /// Returns the request, without the wait and the request id, which differ between attempts.
     fn request(&self, caller: &Caller) -> LockRequest {
-        // With a holder name from `OARLOCK_AS`, the leases join only a lock that the holder keeps
-        // or that an enclosing `oarlock run` holds. With an explicit name, they join any grant of
-        // the holder. Both kinds have their own TTL, and do not persist after the command.
         let lease_kind = if self.is_inherited() {
             HolderLeaseKind::Inherited
         } else {
@@ -390,8 +375,7 @@ impl RunArgs {
                 request.wait_ms = Some(sent_wait_ms.min(LONG_WAIT_MS_MAX));
             }
 
-            // No other command uses the new id. `probe` publishes the wait for `--probe`, and
-            // `withdrawn` cancels it if the application of a sidecar has failed.
+            // No other command uses the new id.
             let has_new_id = true;
             let acquire = waiting::acquire(
                 sender,
@@ -405,9 +389,7 @@ impl RunArgs {
                     // The margin must fit into the leases, which can be shorter than `--ttl`.
                     let stop_before = Some(self.fit_stop_before(stop_before, &leases));
 
-                    // Starts the guard that renews the leases, unless they are already lost.
-                    // `trust` is the local deadline until which they can be assumed to be held.
-                    // After a failure, the call releases nothing; that is decided below.
+                    // After a failure, `keep_for_job` releases nothing; that is decided below.
                     match client.keep_for_job(leases.clone(), trust, stop_before).await {
                         Ok(lock) => return Ok(lock),
                         Err(error) => (leases, error),
@@ -439,8 +421,7 @@ impl RunArgs {
             };
 
             if self.once_per.is_some() {
-                // The grant has taken the tick. It is left to expire, because a release would
-                // record a successful run.
+                // The grant has taken the tick.
                 return Err(unstarted_tick(error));
             }
 
@@ -522,7 +503,6 @@ async fn describe_nesting(
         return Some(grant.describe());
     }
 
-    // No enclosing grant conflicts with the request itself, but one may block the waiters ahead.
     let is_indirect = error.problem.as_deref().is_some_and(nesting::may_block_through_queue);
     is_indirect.then(|| {
         format!(

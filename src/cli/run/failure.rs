@@ -64,9 +64,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Returns the failure of a command, or `None` if it has succeeded. `Stopped` means that part
-    /// of the work may still be running, so the lock-delay applies. `Failed` means that the work
-    /// ended by itself.
+    /// Returns the failure of a command, or `None` if it has succeeded.
     pub(super) fn of_command(exit: CommandExit, keeps_lock: bool) -> Option<Self> {
         let code = exit.status.code().unwrap_or(1);
         let mut result = WorkResult::Stopped;
@@ -90,7 +88,6 @@ impl Failure {
             _ if code == 0 => return None,
             // Ctrl-C is no cancellation: the command may continue, as `psql` does, and fail later.
             (_, request, None) => {
-                // A shell whose child is killed by signal N exits with 128 + N.
                 if request.is_none() && !(1..=SIGNAL_MAX).contains(&(code - 128)) {
                     result = WorkResult::Failed;
                 }
@@ -116,7 +113,6 @@ impl Failure {
         holder_name: Option<&str>,
         retrier: &mut Retrier<'_>,
     ) -> LockLoss {
-        // Only a stopped command may have left work running, so only it gets a lock-delay.
         let is_stopped = self.result == WorkResult::Stopped;
         let lock_delay = lock_delay.filter(|delay| is_stopped && !delay.is_zero());
         let send = async || lock.report_failure(self.result, &self.reason, self.keeps_lock).await;

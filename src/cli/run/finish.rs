@@ -157,7 +157,6 @@ pub(super) fn exit_status(
         let message = format!("{names}: the lock was lost before the command exited: {reason}");
         // By default a lost lock fails the run. With `--on-lost warn`, the command's status stands.
         if on_lost == OnLost::End {
-            // `with_result` keeps a JSON error off stdout.
             return CliError::exit(LOST, message).with_result();
         }
         log_line(&message);

@@ -70,7 +70,6 @@ impl RunFreezeArgs {
         // The guard needs a lease with its local deadline (`trust`), which only a renewal returns.
         let frozen = client.freeze(freeze_request(scope, args, caller)).await?;
         let (lease, trust) = client.renew(&frozen.lease_id).await?;
-        // `keep` starts the guard. By default, it reports a loss a third of the TTL before expiry.
         let stop_before = None;
         let freeze = client.keep(vec![lease], trust, stop_before).await?;
         if !self.drain {
@@ -144,7 +143,6 @@ impl Drain<'_> {
                 Err(error) => return Err(error.into()),
             };
             if busy.is_empty() {
-                // If the freeze ended during the poll, a lock may have been acquired since.
                 return self.confirm_freeze(freeze_lease_id).await;
             }
 
@@ -190,8 +188,6 @@ impl Drain<'_> {
 
             // An enclosing `oarlock run` is waiting for this command, so it is not parallel work.
             let enclosing = enclosing_leases();
-            // A lease that is `inside` belongs to a running command, and shares the token of the
-            // holder's grant.
             for held in &holder.leases {
                 let is_parallel_command = held.inside && !enclosing.contains(&held.lease.lease_id);
                 if is_parallel_command {
@@ -212,7 +208,6 @@ impl Drain<'_> {
         let own_tokens = self.own_tokens().await?;
         let mut busy = BTreeSet::new();
 
-        // A scope with a final slash is a prefix. Any other scope is a single lock.
         let mut names_to_inspect = Vec::new();
         if self.scope.ends_with('/') {
             let mut cursor = None;

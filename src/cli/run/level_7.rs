@@ -41,8 +41,8 @@ pub(super) async fn may_have_joined(client: &Client, holder_name: &str, leases: 
 }
 
 /// Hands each lock over to a lease that never expires, and tells the user the result. Returns the
-/// loss if a lock had already ended. This is `--on-failure keep` below feature level 8.
-/// `is_stopped` means that the command was interrupted, and may have left work running.
+/// loss if a lock had already ended. `is_stopped` means that the command was interrupted, and may
+/// have left work running.
 pub(super) async fn keep(
     client: &Client,
     lock: LockGuard,
@@ -51,8 +51,7 @@ pub(super) async fn keep(
     is_stopped: bool,
     retrier: &mut Retrier<'_>,
 ) -> LockLoss {
-    // A lock cannot be handed over while another command of the holder shares it. The wait precedes
-    // every hand-over, because the guard stops renewing once one lease has ended.
+    // The wait precedes every hand-over, because the guard stops renewing once one lease has ended.
     if let Some(holder_name) = holder_name {
         wait_for_other_commands(client, &lock, holder_name, retrier).await;
     }
@@ -67,8 +66,7 @@ pub(super) async fn keep(
         match hand_over(client, &lock, lease, reason, retrier).await {
             Ok(kept) => log_line(&describe_kept(&kept, reason)),
             Err(ClientError::Refused(problem)) if problem.kind == "grant-shared" => {
-                // A grant that another command of the holder shares cannot be handed over. This
-                // lease is released, or left to expire if `is_stopped`.
+                // A grant that another command of the holder shares cannot be handed over.
                 leave_shared_grant(client, lease, is_stopped).await;
             }
             Err(error) => {
@@ -156,7 +154,6 @@ async fn leave_holder(
     let holder = client.holder(holder_name);
     let release_others = async || {
         let others = OtherLeases::read(&holder, lock.leases()).await?;
-        // An `inside` lease belongs to a running command, and an equal token means the same grant.
         if others.on(&lease.lock).any(|other| other.inside && other.lease.token == lease.token) {
             return Ok(());
         }
@@ -187,8 +184,7 @@ async fn hand_over(
     retrier: &mut Retrier<'_>,
 ) -> Result<Lease, ClientError> {
     let holder = client.holder(format!("failed-{}", lease.token));
-    // `Ok(None)`: the cluster does not know a holder without leases. The retrier repeats a request
-    // after temporary errors, while `lock` is renewed.
+    // `Ok(None)`: the cluster does not know a holder without leases.
     let is_unused = matches!(retrier.retry(lock, async || holder.inspect().await).await, Ok(None));
     if is_unused {
         let request = hand_over_request(lease, reason);
@@ -223,7 +219,6 @@ fn hand_over_request(lease: &Lease, failure: &str) -> HandOverRequest {
         None => failure.to_owned(),
     };
     metadata.insert("reason".to_owned(), reason);
-    // Metadata beyond the size limit would fail the hand-over, so large entries are dropped.
     make_room_for_marker(&mut metadata);
     // This key tells other clients that no command runs under the lock, and that waiting will not
     // help.

@@ -382,7 +382,6 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     // `--give-way newer` stops the command when a higher build number waits for the lock, so it
     // needs the grant's number. Below feature level 8, the grant may have none.
     args.options.build = build;
-    // A lease that joins a named holder's grant can be shorter than `--ttl`.
     let stop_before = args.fit_stop_before(stop_before, lock.leases());
 
     // Until the command has started, a failure gives up everything that was acquired.

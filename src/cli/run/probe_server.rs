@@ -140,7 +140,6 @@ impl Responder {
             // A standby is ready, because a rolling update stops the old leader only after that.
             ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
 
-            // During a freeze the standby could not take over, so the old leader must keep running.
             ("/ready" | "/leader", ProbePhase::Frozen) => {
                 (UNAVAILABLE, "standby, and the lock is frozen\n")
             }

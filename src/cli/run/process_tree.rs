@@ -130,8 +130,6 @@ impl ProcessTree {
         // loop finite.
         for _ in 0..ROUNDS_MAX {
             let member_pids = self.member_pids(processes);
-            // A member is a process whose parents lead to the root. A detached process is no
-            // member, but its process group or an earlier scan shows that it belongs to the tree.
             let detached_pids: BTreeSet<i32> = processes
                 .iter()
                 .filter(|process| self.is_detached(process, &member_pids))
@@ -263,7 +261,6 @@ impl ProcessTree {
     /// yet. Returns the live processes that cannot be signalled because they belong to another
     /// user.
     fn signal_remaining_of(&mut self, processes: &[Process], signal: Signal) -> ForeignProcesses {
-        // A group is signalled as a whole only if it has no outsiders, which these ids reveal.
         let member_pids = self.member_pids(processes);
 
         // The loop below reaches a group only through a member that the scan shows.
@@ -309,8 +306,7 @@ impl ProcessTree {
         }
 
         // The program `timeout` forwards signals to the group that it leads, so only it gets one,
-        // and only once. Terraform and others treat a second signal as a request to exit without
-        // saving their state. A group's id is its leader's pid, which `id` returns as an integer.
+        // and only once.
         let mut forwarders = processes.iter().filter(|process| process.name == SIGNAL_FORWARDER);
         if let Some(leader) = forwarders.find(|process| process.id() == group) {
             let is_first_signal = self.forwarded_groups.insert(group);
@@ -363,8 +359,7 @@ impl ProcessTree {
         let mut stopped = Vec::new();
         let mut seen = MemberIds::new();
         let mut unchanged_scans = 0;
-        // A stopped process cannot fork, so the scans soon find nothing new. The limit is for a
-        // command that forks endlessly.
+        // A stopped process cannot fork, so the scans soon find nothing new.
         for _ in 0..ROUNDS_MAX {
             let processes = self.scan();
             let is_skipped = |process: &Process| group.is_some() && self.is_nested_helper(process);

@@ -113,7 +113,6 @@ async fn is_job_done_elsewhere(
     problem: &Problem,
     extensions: &ProblemExtensions,
 ) -> bool {
-    // While a lock is frozen or kept after a failure, no other machine does the job.
     let is_held = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
     if !is_held || is_kept(problem) {
         return false;
@@ -127,7 +126,6 @@ async fn is_job_done_elsewhere(
     }
 
     // A lock-delay follows a holder that was lost. A minimum hold time is reported with the same
-    // cause, but follows a holder that has finished. A `wait-timeout` and old nodes do not set
-    // `in_shortest_hold`, so the lock is then inspected.
+    // cause, but follows a holder that has finished.
     extensions.in_shortest_hold || skip::is_in_minimum_hold(client, problem).await
 }

@@ -19,8 +19,7 @@ use crate::cli::run::supervise::lock_names;
 /// A renewal that takes less time than this is not reported as failed.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// Logs the first failed renewal of each outage, and the end of the outage. The lock counts as lost
-/// `stop_before` ahead of its lease's deadline.
+/// Logs the first failed renewal of each outage, and the end of the outage.
 pub(super) async fn report_failures(
     client: &Client,
     lock: &LockGuard,

@@ -29,8 +29,7 @@ pub(super) struct RunSetup {
 }
 
 impl RunSetup {
-    /// Prepares the supervision of a command. This starts the watchdog, a second process that
-    /// spawns the command and stops it if this process dies or the lease runs out.
+    /// Prepares the supervision of a command, and starts the watchdog.
     pub(super) fn new(command: &[OsString], keeps_lock: bool) -> Result<Self, CliError> {
         // Register the handlers first, so that no later signal is missed.
         let signals = Signals::register(&FORWARDED_SIGNALS);

@@ -36,9 +36,8 @@ use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 
 /// Acquires the lock, and queues for it again after each loss, until a signal arrives or the
 /// request is rejected. This is leader election for an application in another process, which polls
-/// `probe` to learn whether it leads. After `leave`, the probe reports neither leader nor standby.
-/// The lock counts as lost `stop_before` ahead of its lease deadline.
-/// Returns the exit status of this process, even after a normal stop.
+/// `probe` to learn whether it leads. Returns the exit status of this process, even after a normal
+/// stop.
 pub(super) async fn campaign(
     globals: &GlobalArgs,
     args: &RunArgs,
@@ -137,9 +136,7 @@ async fn withdraw_on_failure(
     pending().await
 }
 
-/// Reports this instance as the leader until it has to release the lock. The lock counts as lost
-/// `stop_before` ahead of its lease deadline, and the warning about a failed renewal states the
-/// time left until then.
+/// Reports this instance as the leader until it has to release the lock.
 async fn lead(
     client: &Client,
     args: &RunArgs,
@@ -154,7 +151,6 @@ async fn lead(
     // An application that stays unready cannot do the work, so a standby gets the lock.
     let release_after = args.probe.release_after.unwrap_or(args.ttl);
     tokio::select! {
-        // No terminal is passed, so SIGHUP is ignored.
         signal = interruption(signals, None) => LeadershipEnd::Signal(signal),
         loss = lock.lost() => {
             log_line(&format!("{names}: the lock was lost; rejoining the queue: {loss}"));

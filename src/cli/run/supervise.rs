@@ -182,7 +182,6 @@ impl<'a> Supervisor<'a> {
                 }
             }
             Some(WatchdogReport::Started(_) | WatchdogReport::NotStarted(..)) => {}
-            // This process continues from the last state that the watchdog has reported.
             None => {
                 self.has_watchdog = false;
                 // The witness would count as a part of the tree.

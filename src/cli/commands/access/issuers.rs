@@ -105,7 +105,6 @@ fn certificates(bytes: &[u8]) -> Result<String, String> {
     let text = String::from_utf8_lossy(&cleaned);
     let lines: Vec<&str> = text.lines().collect();
 
-    // `pem::clean` writes each section as three lines: start marker, content and end marker.
     let mut certificate_lines = Vec::new();
     for section in lines.chunks(3) {
         if section[0] == "-----BEGIN CERTIFICATE-----" {

@@ -217,7 +217,6 @@ impl StateSummary {
 #[expect(clippy::disallowed_methods, reason = "an age for display")]
 fn describe_state(summary: &Summary, written_at: Option<SystemTime>) -> String {
     let Summary { cluster_id, term, applied_index, locks, token_ceiling, .. } = summary;
-    // These are unknown for a backup of a newer release, whose contents this one cannot read.
     let (Some(locks), Some(token_ceiling)) = (locks, token_ceiling) else {
         return format!("state of cluster {cluster_id:032x} at entry {applied_index}\n");
     };
@@ -296,17 +295,12 @@ pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), Cl
     let token_bound = args.token_bound()?;
     let config = args.load_config()?;
 
-    // `access_choice` keeps or drops the old cluster's credentials, which `records` lists for the
-    // report. Nodes of the old cluster exit when they meet the restored cluster, unless the restore
-    // is a drill: a test during which the old cluster keeps running.
     let access_choice = args.access_choice(&config);
     let options =
         RestoreOptions { given: token_bound, access: access_choice, is_drill: args.drill };
     let (prepared, records) =
         oarlock_node::restore(&config, &args.source(), options, &progress_reporter())?;
 
-    // Locks are closed only with `--beside`, which adds backups of other members: a lock that is
-    // held only in one of those cannot be acquired until its TTL expires.
     let access = RestoredAccess::new(access_choice, records);
     let mut access_notes = access.notes(config.auth_required);
     if args.drill {
@@ -343,7 +337,6 @@ fn describe_restore(
     let path = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let dir = path.display();
 
-    // The count is present only with `--beside`, which names backups of other members.
     let closed_locks = match report.closed_locks {
         Some(count) => format!(
             "{count} locks cannot be acquired until their TTL expires, because they are held only \

@@ -37,8 +37,6 @@ pub(super) fn draw(list: &MemberList, screen: &Screen) -> String {
         ]
     });
 
-    // On a narrow screen, the addresses are shortened in the middle (`Fit::Name`), and a long mark
-    // is wrapped. The other columns are truncated only as a last resort.
     let columns = [
         ("ID", Fit::Whole),
         ("ROLE", Fit::Whole),

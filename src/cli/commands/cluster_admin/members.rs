@@ -87,7 +87,7 @@ pub(crate) enum MembersCommand {
     },
 }
 
-/// Runs a subcommand of `oarlock members`. `add` only creates the join token for a new node.
+/// Runs a subcommand of `oarlock members`.
 pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result<(), CliError> {
     let client = globals.client();
     match command {
@@ -132,8 +132,7 @@ async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
     let mut members = members?;
     members.health = member_health::judge(&members.members, &reports, &members.silent);
 
-    // A leader that has lost its quorum still reports itself as the leader. `None` means that the
-    // quorum could not be checked.
+    // A leader that has lost its quorum still reports itself as the leader.
     let has_quorum = match members.leader_id {
         Some(_) => has_quorum(globals, &reports).await,
         None => Some(false),
@@ -161,15 +160,13 @@ async fn members_from_leader(
     globals: &GlobalArgs,
     client: &Client,
 ) -> Result<MemberList, ClientError> {
-    // Only the leader's list includes the replication lag.
     let first_response = fetch_members(client).await?;
     if is_from_leader(&first_response) {
         return Ok(first_response);
     }
 
     // The leader may be reachable from here at a different address than the one it advertises, so
-    // all endpoints are queried too. An endpoint with a path prefix is a gateway, which must not be
-    // bypassed by contacting the advertised address.
+    // all endpoints are queried too.
     let mut addresses = globals.addresses();
     let MemberList { members, leader_id, .. } = &first_response;
     if !globals.has_gateway()

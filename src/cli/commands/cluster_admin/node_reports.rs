@@ -72,7 +72,6 @@ pub(super) async fn fetch(globals: &GlobalArgs, lookup_limit: Duration) -> Vec<N
     });
     let mut reports = join_all(queries).await;
 
-    // A gateway (a reverse proxy) must not be bypassed.
     if globals.has_gateway() {
         return reports;
     }

@@ -89,7 +89,6 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     };
     let has_leader = cluster.leader_id.is_some();
 
-    // Stoppages are alarms that block all grants. `None` means that they are unknown.
     let responding_nodes = views.iter().map(|(address, view)| (address.as_str(), view));
     let alarms = match stoppages(globals, responding_nodes).await {
         // Without a leader, an empty list would wrongly say that nothing blocks grants. An alarm is
@@ -335,9 +334,8 @@ fn state_cell(member: &Member, health: &MemberHealth) -> Cell {
 
 /// Builds the error for when no node returned a status.
 fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
-    // A foreign response comes from something other than a node. The endpoint may be wrong, but its
-    // node may also be down behind a proxy. One such response must not hide that the other nodes
-    // are down, so it counts as a configuration error only if all responses are foreign.
+    // One foreign response must not hide that the other nodes are down, so it counts as a
+    // configuration error only if all responses are foreign.
     let are_all_foreign = failures.iter().all(|(_, error)| error.is_foreign_response());
     let configuration_error = failures.iter().find(|(_, error)| {
         if error.is_foreign_response() {
@@ -425,7 +423,6 @@ fn text(status: &Status) -> String {
     if let Some(pin_notice) = status.behaviour.as_ref().and_then(held) {
         text += &pin_notice;
     }
-    // `stoppages` are the alarms that block all grants. An older node does not report them.
     for alarm in status.stoppages.iter().flatten() {
         let _ = writeln!(text, "NO GRANTS: {}", alarm.detail);
     }

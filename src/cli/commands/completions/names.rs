@@ -63,7 +63,6 @@ pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(),
     let only_frozen = matches.subcommand_name() == Some("thaw");
     let names = fetch_names(&globals.client(), typed, only_frozen).await;
     for name in choices(&names, typed) {
-        // Only bash passes `--bash`, with the typed text that it will replace.
         let Some(replaced) = &args.bash else {
             print(&format!("{name}\n"));
             continue;
@@ -96,7 +95,6 @@ fn parse_at_lock_name(
 
     // Without a command, the user is typing the command's name or a global option's value.
     let (command_name, mut arguments) = matches.subcommand()?;
-    // These commands also have a `name` argument, but it does not name a lock.
     if COMMANDS_WITHOUT_LOCKS.contains(&command_name) {
         return None;
     }

@@ -93,8 +93,7 @@ pub(super) async fn apply(
     let bytes = std::fs::read(path).map_err(|error| file_error(path, &error.to_string()))?;
     let file = file::read(&bytes, Timestamp::now()).map_err(|reason| file_error(path, &reason))?;
 
-    // Compare the file with the cluster. An expired entry counts as removed from the file. Each
-    // entry has a dedicated named holder, so that one lock name can have multiple freezes.
+    // Compare the file with the cluster. An expired entry counts as removed from the file.
     let client = globals.client();
     let existing = existing_freezes(&client, &file).await?;
     let desired: Vec<&FileEntry> = file.entries.iter().filter(|entry| !entry.is_expired).collect();

@@ -225,8 +225,6 @@ impl FreezeTable {
                 check_window(from, until, now)?;
                 request.from = Some(from.to_string());
                 request.until = Some(until.to_string());
-                // A freeze that is about to end counts as expired, because the cluster could reject
-                // it by the time it arrives.
                 Ok(until.duration_since(now) < EXPIRY_MARGIN)
             }
             _ => Err("specify exactly one of `every`, `from` with `until`, or until_lifted = true"

@@ -80,7 +80,6 @@ impl ScheduleArgs {
             None => None,
         };
         let until = if let Some(text) = &self.until {
-            // A bare time of day means its next occurrence after the start.
             parse_time("--until", text, &zone, from.unwrap_or(now))?
         } else if let Some(from) = from
             && let TtlMs::Ms(duration_ms) = request.for_ms

@@ -188,7 +188,6 @@ impl ApiServer {
             token_file: args.bearer_file,
             ca_file: args.ca_file,
             pool: RefCell::default(),
-            // The API server has not requested a backoff yet.
             resume_at: Cell::new(Instant::now()),
         })
     }

@@ -70,7 +70,6 @@ enum UpdateStep {
 }
 
 /// Replaces the outdated pods of the nodes one at a time, so that the cluster keeps its quorum.
-/// Fails if it makes no progress for as long as `patience`.
 pub(crate) async fn run(args: UpdatePodsArgs) -> Result<(), CliError> {
     let api = ApiServer::new(args.kubernetes)?;
     let mut last_progress_at = Instant::now();

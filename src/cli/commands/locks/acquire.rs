@@ -108,7 +108,6 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     let client = globals.client().bound_to_cluster();
 
     let AcquireArgs { names, mode, owner, options, lease, .. } = &mut args;
-    // With `--ci`, fill in the omitted options, such as the build number, from the CI job.
     ci_build::complete(names, mode.mode(), owner.as_deref(), options, &mut lease.metadata)?;
 
     // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
@@ -131,8 +130,7 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
     let is_persistent = false;
     let request = args.into_request(is_persistent)?;
-    // A name that is left here is an inherited one. To join is to share the holder's grant. `None`
-    // means that it has none, and the locks are then acquired without the name.
+    // A name that is left here is an inherited one.
     let joined = match holder_name {
         Some(name) => join(globals, &client, name, request.clone()).await?,
         None => None,
@@ -140,7 +138,6 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     let leases = match joined {
         Some(leases) => leases,
         None => {
-            // If the cluster is too old for build pipelines, the request is resent without one.
             legacy_builds::with_fallback(&client, &request, async |sender, request, _form| {
                 acquire_leases(globals, sender, request.clone()).await
             })
@@ -169,9 +166,6 @@ async fn acquire_persistent(
     request.set_caller(&caller);
 
     let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));
-    // A cluster at an older feature level rejects the newer request fields. The closure then runs
-    // again, and sends the legacy form. `sender` is `client`, except that the first attempt does
-    // not wait for the cluster to be upgraded.
     legacy_builds::with_fallback(client, &request, async |sender, request, form| {
         let holder = sender.holder(name);
         let request = match form {
@@ -194,8 +188,6 @@ async fn join(
     mut request: LockRequest,
 ) -> Result<Option<Vec<Lease>>, CliError> {
     let holder = client.holder(&holder_name);
-    // This command has no leases of its own to exclude yet. The holder covers a lock if it keeps
-    // it, or if an enclosing `oarlock run` holds it.
     let others = OtherLeases::read(&holder, &[]).await?;
     if !request.names.iter().any(|lock| others.cover(lock)) {
         return Ok(None);
@@ -209,9 +201,6 @@ async fn join(
         request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
     }
 
-    // If the cluster is too old for a build pipeline or for `Inherited` leases, the closure runs
-    // again with an older form of the request. `sender` is `client`, except that it does not wait
-    // for the cluster to be upgraded while an older form remains to be tried.
     legacy_builds::with_fallback(client, &request, async |sender, request, form| {
         if form == RequestForm::Current {
             return acquire_leases(globals, sender, request.clone()).await.map(Some);
@@ -257,9 +246,6 @@ async fn acquire_leases(
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
         let owner = request.owner.insert(default_owner(globals));
-        // The default owner can be `@host:pid`, to which the server prepends the credential's name.
-        // The name is filled in now, because the credential can be rotated during the wait. A retry
-        // would then get another owner and lose its queue position.
         if may_wait {
             resolve_owner(client, owner).await;
         }
@@ -275,7 +261,6 @@ async fn acquire_leases(
         // Only a wait can outlast the TTL of the session, so only then is the session renewed.
         let session_id = if may_wait { request.session_id.clone() } else { None };
         let interrupted = async { Some(signals.next().await) };
-        // The empty callback ignores changes of the queue position.
         let acquiring = waiting::acquire(client, &request, has_new_id, |_| {}, interrupted);
         let wait_end = tokio::select! {
             wait_end = acquiring => wait_end,
@@ -290,8 +275,6 @@ async fn acquire_leases(
         // already lost when it arrived. It is requested again under a new id.
         let (unused_leases, error) = match wait_end {
             WaitEnd::Granted(leases, trust) => {
-                // `trust` is the local deadline of the grant, which nothing will renew after this
-                // command. If the grant would already count as lost, this renews it.
                 match client.confirm_unguarded_grant(&leases, trust).await {
                     Ok(_trust) => return Ok(leases),
                     // Another command with the user's request id may have the same leases.
@@ -310,8 +293,6 @@ async fn acquire_leases(
                 return Err(with_retry_advice(late_grant.unwrap_or(failure.error), &retry_flags));
             }
             WaitEnd::Failed(failure) => {
-                // The lock-delay or minimum hold time of a discarded grant may block this attempt,
-                // so the error must not suggest that another client has the lock.
                 let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
                 return Err(late_grant.map_or_else(|| request.to_error(failure), CliError::from));
             }
@@ -319,8 +300,6 @@ async fn acquire_leases(
             WaitEnd::Interrupted(error) => return Err(CliError { signal: None, ..error }),
         };
 
-        // This releases the leases. It ends the loop with `error`, unless the grant was late and
-        // there is time for another attempt.
         waiting::discard_grant(client, &unused_leases, error).await?;
         had_late_grant = true;
         request.request_id = Some(request_id());

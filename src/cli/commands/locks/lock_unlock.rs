@@ -88,7 +88,6 @@ pub(crate) struct UnlockArgs {
 pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), CliError> {
     let client = globals.client();
     let holder = holder(globals, &client, &args.holder).await?;
-    // A repeated request replaces the metadata, so it has to send the current reason again.
     let reason = match args.reason {
         Some(reason) => Some(reason),
         None => current_reason(&holder, &args.name).await?,
@@ -99,7 +98,6 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     let default_wait = if args.take_over.is_some() { Duration::MAX } else { Duration::ZERO };
     let options = AcquireOptionArgs {
         reason,
-        // `--for` is a maximum hold time, which ends the lease even though it has no TTL.
         max_hold: args.span,
         override_reason: args.override_reason,
         ..AcquireOptionArgs::default()

@@ -32,7 +32,6 @@ pub(super) async fn acquire(
     describe: impl Fn(&Lease) -> String,
     undo_advice: &str,
 ) -> Result<(), CliError> {
-    // Fail at once if the request would wait in vain for an enclosing `oarlock run`.
     nesting::check(&globals.client(), request).await?;
 
     let mut signals = Signals::register(&TERMINATION_SIGNALS);

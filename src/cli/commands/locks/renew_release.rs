@@ -132,8 +132,6 @@ async fn advice_for_lock_name(client: &Client, name: &str, for_reservation: &str
 
     // If the lookup fails, the general advice follows.
     if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, LINEARIZABLE)).await {
-        // A lock that `oarlock run --on-failure keep` has left held after a failed command never
-        // expires, and has its own release command.
         if let Some(advice_for_kept_lock) = release_advice(name, &lock.holders) {
             return advice_for_kept_lock;
         }
@@ -308,7 +306,6 @@ pub(super) async fn show_released(
             lock.holders.iter().any(|holder| has_holder_name(&holder.metadata, holder_name))
                 || lock.waiters.iter().any(|waiter| has_holder_name(&waiter.metadata, holder_name));
         if !is_name_in_use {
-            // `keeper` finds the grant that a failed command has left in place.
             text = match keeper(&lock.holders) {
                 Some(_) => format!(
                     "{name} was not released: it is kept after a failure, and a release as \
@@ -322,7 +319,6 @@ pub(super) async fn show_released(
             let _ = writeln!(text, "  {}", escape_line(&line));
         }
     } else if result.released.is_empty() && name.is_none() {
-        // Without a lock name, there is nothing to inspect, so only a general hint is possible.
         text.push_str(KEPT_LOCK_HINT);
     } else if result.running > 0
         && let Some(name) = name

@@ -82,8 +82,7 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
 }
 
 /// Returns one line for each state that applies: held, frozen, in lock-delay. The server reports
-/// the cause `lock-delay` for both of the last two. A lock-delay is a period after the end of a
-/// grant in which the lock is not granted again.
+/// the cause `lock-delay` for both of the last two.
 fn state_lines(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
     // Without a freeze, `Cause::LockDelay` is unambiguous. A lock in lock-delay has no holders, but
     // must not be shown as free.

@@ -114,11 +114,9 @@ impl WhyArgs {
     }
 }
 
-/// Explains what would block a request for the locks, without acquiring them. Exits with 1 if the
-/// request would not be granted now.
+/// Explains what would block a request for the locks, without acquiring them.
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
     // With --ci, the request gets the same build number and pipeline as that of `oarlock run`.
-    // `None` is the value of --owner, which this command does not have.
     let WhyArgs { names, mode, options, .. } = &mut args;
     let mut metadata = Vec::new();
     ci_build::complete(names, mode.mode(), None, options, &mut metadata)?;

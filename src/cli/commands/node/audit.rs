@@ -148,9 +148,7 @@ pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), Cl
         if summary.first_line == 0 {
             summary.first_line = verified.first_line;
         }
-        // A gap is a valid line that reports missing records, so it does not break the chain.
         summary.gaps += verified.gaps;
-        // Nor does a line that belongs to another cluster than the line before.
         summary.changes_of_cluster += verified.changes_of_cluster;
         previous_head = Some(verified.head);
     }

@@ -255,7 +255,6 @@ fn start_node(
     let log = std::fs::File::create(&log_file)?;
 
     let mut command = Command::new(program);
-    // These variables would override the file, and give all nodes the same id and addresses.
     for variable in PER_NODE_VARIABLES {
         command.env_remove(variable);
     }

@@ -259,7 +259,6 @@ fn log_to_stderr(config: &Config) -> Result<(), CliError> {
         "debug" | "trace" => "warn",
         _ => "off",
     };
-    // The setting may name modules by their paths in earlier releases, which are translated.
     let user_filter = with_current_targets(&config.log_level);
     let directives = format!("openraft={library_level},sled={library_level},{user_filter}");
     let filter = EnvFilter::try_new(directives)

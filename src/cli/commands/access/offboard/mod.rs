@@ -87,8 +87,7 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     let (revoked_identities, kept_identities) = scope.identities(&client, &caller).await?;
     let mut inventory = Inventory::read(&client, &scope).await?;
 
-    // The identities go first, so that their clients create nothing new. The empty list is that of
-    // the JWT issuers to store, because offboarding changes none.
+    // The identities go first, so that their clients create nothing new.
     let mut request = IdentitiesRequest::default();
     request.remove.clone_from(&revoked_identities);
     submit(globals.client_options(), Vec::new(), request, dry_run).await?;
@@ -102,8 +101,6 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
         left: Items::default(),
     };
     if !dry_run {
-        // The removal is not atomic. A further pass removes what was created or granted during the
-        // last one.
         for _ in 0..PASSES_MAX {
             inventory.remove(&client, &args.reason).await.map_err(partial_failure)?;
             inventory = Inventory::read(&client, &scope).await.map_err(partial_failure)?;
@@ -124,8 +121,7 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
         return Ok(());
     }
 
-    // A request by name lifts all freezes of that name. The freeze of a running command must stay
-    // to protect its work, so the other freezes of its name stay too (`blocked_freezes`).
+    // A request by name lifts all freezes of that name.
     let message = if is_still_in_use {
         "a client keeps using these prefixes; remove its permissions with `oarlock tokens edit`, \
          and run the command again"
@@ -135,7 +131,6 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     } else {
         "everything was removed, except for records that expire by themselves"
     };
-    // The report is already on stdout, so no JSON error is added to it.
     Err(CliError::rejected(message).with_result())
 }
 

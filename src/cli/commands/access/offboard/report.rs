@@ -98,9 +98,6 @@ impl Items {
     /// Adds the records that are left to expire. The API does not show tick records, but they are
     /// the only other reason for which an unused lock is listed.
     pub(super) fn add_expiring(&mut self, inventory: &Inventory) {
-        // The freeze of a running command is not lifted, because it protects that command's work.
-        // Other freezes of the same name (`blocked_freezes`) stay too, because a request by name
-        // would lift them all.
         for freeze in &inventory.running_freezes {
             self.add(ItemKind::RunningFreezes, &freeze.name, 1);
         }

@@ -138,7 +138,6 @@ impl Scope {
         let mut revoked = Vec::new();
         let mut kept = KeptIdentities::new();
         for (name, rights) in rights_by_name {
-            // An identity belongs to the team if it has no purpose outside the prefixes.
             if self.owns(&rights) {
                 revoked.push(name);
                 continue;

@@ -179,8 +179,7 @@ fn set_validity(params: &mut CertificateParams, days: u32) {
 
 /// Creates a CA in `dir`.
 fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), CliError> {
-    // The name becomes a setting of the nodes, so it must pass their validation. The empty list
-    // means that no environment variable overrides the setting.
+    // The name becomes a setting of the nodes, so it must pass their validation.
     let setting = format!("cluster_name = {cluster_name:?}");
     oarlock_node::config::Config::parse(&setting, [])
         .map_err(|error| error_with_context("--cluster-name", error))?;
@@ -343,7 +342,6 @@ fn sign_crl(dir: &Path, revocations: &str, days: u32) -> Result<String, CliError
         revoked_certs.push(revocation);
     }
 
-    // The list is backdated, so that hosts with a slow clock accept it.
     let params = CertificateRevocationListParams {
         this_update: now - BACKDATING,
         next_update: now + DAY * days,

@@ -142,8 +142,7 @@ impl Parser<'_> {
         text.to_owned()
     }
 
-    /// Parses one table `[issuer.NAME]`. `reject` records an error and parsing continues, so that
-    /// one run reports all errors.
+    /// Parses one table `[issuer.NAME]`.
     fn issuer(
         &mut self,
         key: &Spanned<impl AsRef<str>>,
@@ -236,8 +235,7 @@ impl Parser<'_> {
         patterns
     }
 
-    /// Parses one table `[identity.NAME]`, whose quotas override `defaults`. After `reject` has
-    /// recorded an error, the result is never used, and may be incomplete.
+    /// Parses one table `[identity.NAME]`, whose quotas override `defaults`.
     fn identity(
         &mut self,
         key: &Spanned<impl AsRef<str>>,

@@ -66,8 +66,7 @@ pub(crate) struct ApplyArgs {
     prune: bool,
 }
 
-/// Stores the issuers and identities of an access file in the cluster. With `--prune`, it also
-/// removes the identities that the file does not list.
+/// Stores the issuers and identities of an access file in the cluster.
 pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), CliError> {
     let ApplyArgs { file, dry_run, prune } = args;
     let bytes = std::fs::read(&file).map_err(|error| file_error(&file, &error.to_string()))?;

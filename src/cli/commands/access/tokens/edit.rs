@@ -78,7 +78,6 @@ pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), Cli
         (Resource::PayloadBytes, args.payload_bytes),
         (Resource::Freezes, args.freezes),
     ];
-    // A permission whose prefix has no trailing slash also matches sibling names.
     let prefix_warnings = partial_segment_warnings(&args.rights);
 
     // The request contains only the flags that were passed, so the other settings stay as they are.

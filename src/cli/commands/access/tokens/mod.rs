@@ -150,7 +150,6 @@ async fn create(globals: &GlobalArgs, args: CreateTokenArgs) -> Result<(), CliEr
         locks: args.locks,
         sessions: args.sessions,
     };
-    // `--jwt-extension` keeps each JWT valid for this long after its expiry.
     let extension_ms = args.jwt.extension_ms();
     let mut request = CredentialRequest::new(settings, args.jwt.conditions()?);
     request.jwt_extension_ms = extension_ms;

@@ -27,9 +27,7 @@ pub(crate) async fn submit(
     mut request: IdentitiesRequest,
     dry_run: bool,
 ) -> Result<AccessChanges, CliError> {
-    // Even a real run starts with a dry run, so that an invalid request changes nothing. `send`
-    // modifies only the `dry_run` and `planned_issuers` fields of the requests, and sets them on
-    // each call, so the dry run does not affect what the real run sends.
+    // Even a real run starts with a dry run, so that an invalid request changes nothing.
     let only_check = true;
     let planned_changes =
         send(&Client::new(options.clone()), &mut issuers, &mut request, only_check)

@@ -98,7 +98,6 @@ pub(super) fn utilization(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Finding {
             // Without a reported maximum, the limit counts as unbounded.
             let max = labelled(metrics, "oarlock_limit_max", limit).unwrap_or(i64::MAX);
             if used.saturating_mul(100) >= max.saturating_mul(WARN_PERCENT) {
-                // `LimitUse` compares `used` first, so this keeps the node that uses the most.
                 let fullest = nearly_full.entry(limit).or_default();
                 *fullest = LimitUse { used, max, node_id }.max(*fullest);
             }
@@ -143,9 +142,8 @@ fn describe_limit(limit: &str, fullest: LimitUse, usage: &Usage) -> String {
     text
 }
 
-/// Reports the identities that a quota or share has rejected. A share is the most that an identity
-/// may use even without a quota. Returns `None`, which omits the check, if the caller sees no
-/// identity but its own, which was not rejected.
+/// Reports the identities that a quota or share has rejected. Returns `None`, which omits the
+/// check, if the caller sees no identity but its own, which was not rejected.
 pub(super) fn rejections(usage: Option<&Usage>) -> Option<Finding> {
     let Some(usage) = usage else {
         return Some(warn(
@@ -166,7 +164,6 @@ pub(super) fn rejections(usage: Option<&Usage>) -> Option<Finding> {
              `oarlock tokens edit`",
         ));
     }
-    // A pass would claim too much, because the caller's permissions may hide other identities.
     if !shows_all_identities(usage) {
         return None;
     }

@@ -62,7 +62,6 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
             views.push((report.address.as_str(), view));
         }
     }
-    // A stoppage is an alarm that blocks all grants, and `level` checks the feature level.
     let (usage, alarms, clocks, level) = tokio::join!(
         usage(globals, &reports),
         diagnosis::stoppages(globals, views.iter().copied()),

@@ -171,8 +171,7 @@ fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
         );
     }
 
-    // The data directory does not exist yet. systemd creates `STATE_DIRECTORY`, so the service user
-    // needs no permission for that.
+    // The data directory does not exist yet.
     if data_dir == Path::new(STATE_DIRECTORY) && error.kind() == io::ErrorKind::PermissionDenied {
         return warn(
             format!("not checked: systemd creates {STATE_DIRECTORY} only at the first start"),

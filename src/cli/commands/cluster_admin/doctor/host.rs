@@ -52,7 +52,6 @@ pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
     let unit_finding = apply_unit_data_dir(path, &mut config);
     let (config_finding, node_id) = configuration(path, &config).await;
     let mut checks = vec![config_finding.named("configuration")];
-    // Doubts are settings that are valid, but probably unintended.
     for warning in &config.doubts {
         checks.push(warn(warning, "correct the file").named("file"));
     }
@@ -424,9 +423,8 @@ fn protection(config: &Config) -> Finding {
 
 /// Checks that the Redis address is either free or served by a node.
 async fn redis(address: &str) -> Finding {
-    // A node rejects the `PING` if it requires a token or TLS ("-ERR this port requires TLS"),
-    // or is still starting ("-LOADING"), which shows that it is running. `redis_ping` returns only
-    // the first 7 bytes of the reply.
+    // A node rejects the `PING` if it requires a token or TLS ("-ERR this port requires TLS"), or
+    // is still starting ("-LOADING"), which shows that it is running.
     const NODE_REPLIES: [&[u8; 7]; 4] = [b"+PONG\r\n", b"-NOAUTH", b"-ERR th", b"-LOADIN"];
 
     match timeout(CONNECT_DEADLINE, redis_ping(address)).await {

@@ -17,8 +17,7 @@ const WARN_S: i64 = 14 * DAY_S;
 /// only in the last third of its lifetime.
 const SHORT_LIFE_S: i64 = 9 * DAY_S;
 
-/// Runs the checks that rely on the nodes' metrics. `usage` is the use of resources by each
-/// identity, or `None` if no node has reported it.
+/// Runs the checks that rely on the nodes' metrics.
 pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Check> {
     // Without these metrics, the checks below would find no problem and wrongly pass. The metric of
     // the limits serves as a sample of them.
@@ -56,7 +55,6 @@ fn examine_metrics(nodes: &[NodeMetrics<'_>], usage: Option<&Usage>) -> Vec<Chec
     checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
     checks.push(tokens(nodes).named("tokens"));
     checks.extend(issuers(nodes).map(|finding| finding.named("issuers")));
-    // A credential is open if strangers can obtain a JWT that it accepts.
     checks.extend(open_credentials(nodes).map(|finding| finding.named("credentials")));
     checks.extend(node_certificates(nodes).map(|finding| finding.named("certificates")));
     checks.extend(client_certificates(nodes).map(|finding| finding.named("client certs")));

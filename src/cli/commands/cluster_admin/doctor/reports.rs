@@ -80,7 +80,6 @@ fn is_at_advertised_address(report: &NodeReport) -> bool {
 /// Returns a failed report for each member at whose address another node responded, such as the
 /// replacement of a lost node. Otherwise, that response would hide that the member is down.
 fn displaced_members(reports: &[NodeReport]) -> Vec<NodeReport> {
-    // The members come from the most current status. There is none if no node has responded.
     let Some(view) = best_view(reports) else { return Vec::new() };
 
     let mut displaced = Vec::new();

@@ -139,7 +139,6 @@ impl NamespaceMirror<'_> {
             } else {
                 sleep_until(started_at + SYNC_INTERVAL_MIN).await;
             }
-            // `None` starts the next sync as a retry or after an event, and `Some` as a poll.
             poll_permit =
                 if is_retry_urgent { None } else { self.wait_for_event_or_poll(started_at).await };
         }

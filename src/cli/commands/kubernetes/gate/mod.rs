@@ -145,11 +145,9 @@ impl GatedNamespace {
     }
 }
 
-/// Runs the gate until a signal. It copies freezes into Kubernetes namespaces, where an admission
-/// policy enforces them.
+/// Runs the gate until a signal.
 pub(crate) async fn run(globals: &GlobalArgs, args: GateArgs) -> Result<(), CliError> {
     let api = ApiServer::new(args.kubernetes)?;
-    // The deadline is capped, because the webhook must respond before its connection is closed.
     let options = globals.client_options();
     let client = Client::new(Options { deadline: options.deadline.min(READ_DEADLINE), ..options });
     let namespaces = group_by_namespace(args.mappings);
@@ -162,9 +160,7 @@ pub(crate) async fn run(globals: &GlobalArgs, args: GateArgs) -> Result<(), CliE
             http_server::start("--listen", address, server).await?;
         }
 
-        // `watches` detects changes of the locks, `mirror` copies their state into the namespaces,
-        // and `protection` reports namespaces whose admission policy is missing or defective. These
-        // loops retry every error, so only a signal stops a gate that has started.
+        // These loops retry every error, so only a signal stops a gate that has started.
         tokio::join!(
             watches::run(&client, &namespaces),
             mirror::run(&client, &api, &namespaces),

@@ -55,8 +55,7 @@ pub(super) async fn run(api: &ApiServer, namespaces: &[GatedNamespace]) {
     // despite a freeze. Having none is the expected state, so it is logged only after a problem.
     let mut logged_summary = Ok(Gaps::new());
     loop {
-        // The labels of a namespace say which policies it needs. They are missing until the gate
-        // has read the namespace.
+        // The labels of a namespace say which policies it needs.
         let mut labels_by_name = BTreeMap::new();
         for namespace in namespaces {
             if let Some(labels) = synced_labels(namespace) {

@@ -50,8 +50,6 @@ impl GateState {
                 freezes_by_token.insert(freeze.token, freeze);
             }
 
-            // The holders may deploy during a freeze, and are recognized by their fencing tokens.
-            // `may_deploy` excludes a lock that is kept after a failure, whose deployment is over.
             let lock = inspected.lock;
             for holder in &lock.holders {
                 if may_deploy(&holder.metadata) {

@@ -108,7 +108,6 @@ fn format_page(page: &History) -> String {
 fn format_grants(grants: &[PastGrant]) -> String {
     let mut text = format_row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
     for grant in grants {
-        // How the grant ended and why, for example `released (failed): REASON`.
         let mut last_column = failure::describe_end(grant);
         if let Some(reason) = failure::end_reason(grant) {
             let _ = write!(last_column, ": {reason}");

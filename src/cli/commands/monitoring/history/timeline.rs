@@ -213,7 +213,6 @@ impl<'a> Timeline<'a> {
             // The wait of a grant ends where its hold starts.
             let hold = self.span_of(grant);
             let row = rows.entry(&grant.lock).or_default();
-            // A very short wait is not drawn, because it does not explain a slow deployment.
             if grant.waited_ms >= WAIT_MS_MIN {
                 row.waits.push(Span {
                     from_ms: hold.from_ms.saturating_sub(grant.waited_ms),

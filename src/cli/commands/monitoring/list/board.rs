@@ -100,13 +100,11 @@ impl Board {
         };
         let mut freezes = result.ok().and_then(Result::ok);
         // All freezes were requested, because one of a shorter prefix also blocks these locks.
-        // `plans` are the scheduled freezes.
         if let Some(listing) = &mut freezes {
             listing.freezes.retain(|freeze| overlaps(&freeze.name, &args.prefix));
             listing.plans.retain(|plan| overlaps(&plan.name, &args.prefix));
         }
 
-        // Find out whether each delayed lock is in a lock-delay or in a minimum hold time.
         let delays = read_delays(client, &overview).await;
         Ok(Some(Self { overview, freezes, delays, shows_free: args.all }))
     }
@@ -206,7 +204,6 @@ impl Board {
             ));
         }
 
-        // A delayed lock is unavailable until its lock-delay or minimum hold time has passed.
         for entry in delayed_locks(&self.overview).take(ALERTS_MAX) {
             if let Some(delay) = self.describe_delay(entry, clock) {
                 lines.push((Style::Warning, format!("DELAYED {}: {delay}", entry.lock.lock)));
@@ -476,7 +473,7 @@ fn describe_freeze(freeze: &Freeze, clock: &Clock) -> String {
 /// Returns lines for the scheduled freezes that have a problem, and for the next one to start.
 fn plan_alerts(plans: &[Plan], clock: &Clock) -> Vec<Cell> {
     let mut lines = Vec::new();
-    // A plan is a scheduled freeze. With a problem, it is not active as scheduled.
+    // A scheduled freeze with a problem is not active as scheduled.
     for plan in plans.iter().filter(|plan| plan.problem.is_some()).take(ALERTS_MAX) {
         lines.push((Style::Alarm, describe_plan(plan, clock)));
     }

@@ -26,10 +26,8 @@ pub(super) const INSTANCE_KEY: &str = "oarlock.notifier";
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Posts notifications whenever the lock is blocked. Runs concurrently with the wait for the lock,
-/// and returns only on a permanent error. The lock only keeps several instances from posting
-/// duplicates, and those are better than missing notifications. It is blocked if no instance can
-/// acquire it, as during a freeze. Only the first instance in the queue then posts, and
-/// `instance_id` identifies this one there.
+/// and returns only on a permanent error. `instance_id` identifies this instance in the lock's
+/// queue.
 pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance_id: &str) -> CliError {
     let lock_name = watcher.lock.name;
     let mut is_announced = false;

@@ -157,9 +157,6 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
     let instance_id = request_id();
 
     loop {
-        // Wait for the lock. If no instance can acquire it, as during a freeze, the first one in
-        // the queue posts without it, because duplicates are better than missing notifications. A
-        // signal yields `None`.
         let election = tokio::select! {
             () = &mut stopped => Ok(None),
             result = acquire_lock(&client, &lock_name, default_owner(globals), &instance_id) => {
@@ -214,8 +211,7 @@ async fn acquire_lock(
     // get another owner, and lose its place in the queue.
     resolve_owner(client, &mut owner).await;
     retry(|| async {
-        // The metadata lets the instances recognize each other in the queue. If none can acquire
-        // the lock, as during a freeze, the first of them posts without it.
+        // The metadata lets the instances recognize each other in the queue.
         let request = client
             .lock(lock_name)
             .owner(&owner)

@@ -169,7 +169,6 @@ impl<'a> EventWatcher<'a> {
         // The cursor is saved after the post, so a crash repeats notifications and loses none.
         self.send(&notifications).await;
         if let Some(cursor) = cursor {
-            // Only the revision advances. `None` keeps the time of the last scan.
             cursor.save(watch.revision(), None).await?;
         }
         Ok(())
@@ -219,7 +218,6 @@ impl<'a> EventWatcher<'a> {
         // Move the cursor past the gap, so that the next process with this cursor does not report
         // it again.
         if let Some(cursor) = cursor {
-            // `None` keeps the stored time of the last scan.
             let scanned_at_ms = None;
             cursor.save(Some(oldest_revision.saturating_sub(1)), scanned_at_ms).await?;
         }

@@ -114,7 +114,6 @@ impl Webhook {
             let backoff = if uses_substitute {
                 BACKOFF_MIN
             } else {
-                // The webhook's response may call for another backoff than the default.
                 error.backoff.unwrap_or(default_backoff)
             };
 
@@ -219,10 +218,7 @@ fn classify_response(
 
     // Timeouts, rate limits and server errors pass by themselves. Anything else needs an operator.
     let is_transient = matches!(code, 408 | 425 | 429 | 500..);
-    // Without a `Retry-After` header, the backoff is `None`, and the caller uses its own, which
-    // grows.
     let backoff = if is_transient {
-        // Discord may state the header in milliseconds, which would be read as a very long wait.
         let is_discord = format == PayloadFormat::Discord;
         let backoff_max = if is_discord { DISCORD_RETRY_AFTER_MAX } else { RETRY_AFTER_MAX };
         retry_after(headers).map(|backoff| backoff.clamp(BACKOFF_MIN, backoff_max))
