@@ -168,12 +168,10 @@ fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
                 token: *token,
                 called_at: first_called_at,
                 returned_at,
-                // Zero means that the client never relied on the lease. It is extended below.
                 local_deadline: Duration::ZERO,
                 expires_from,
                 initial_expiry: expires_from,
                 released_at: None,
-                // The lease was held at or after `held_at`, and had been granted by `held_by`.
                 held_at: called_at,
                 held_by: returned_at,
                 ended_by: None,
@@ -204,8 +202,6 @@ fn apply_lease_op<'a>(grants: &mut GrantMap<'a>, operation: &'a Operation) {
     match (&operation.call, &operation.outcome) {
         (Call::Renew { ttl_ms, .. }, Outcome::Ok(response)) => {
             grant.record_renewal(operation, *ttl_ms);
-            // The client may rely on the lease until `local_deadline`. A response that arrived
-            // (`returned_at`) after that deadline extends nothing.
             if let Response::Renewed { local_deadline } = response {
                 grant.extend_local_deadline(*local_deadline, operation.returned_at);
             }

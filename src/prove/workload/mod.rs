@@ -208,7 +208,6 @@ impl Workload {
     /// Spawns the workers, which record their operations in `history` until they are stopped.
     pub fn start(plan: &Plan, history: &Arc<History>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        // A fake resource for the holders to write to, which rejects outdated fencing tokens.
         let resource = Arc::new(Resource::default());
         let rate_limiter = plan.rate.map(|rate| Arc::new(RateLimiter::new(rate)));
         let origin = Instant::now();
@@ -227,7 +226,6 @@ impl Workload {
                 stop: Arc::clone(&stop),
                 seed: plan.seed,
                 number,
-                // Numbers the worker's requests, sessions and values, so that each is unique.
                 counter: AtomicU64::new(1),
             };
 

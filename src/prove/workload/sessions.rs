@@ -22,7 +22,6 @@ struct Session {
 /// abandons it. The operations are recorded for the checker.
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
-        // This unique number identifies the session in the recorded operations.
         let number = worker.next_number();
         let ttl_ms = worker.random_ttl_ms();
         let Some(session) = worker.open_session(number, ttl_ms).await else { continue };

@@ -8,7 +8,6 @@ use super::Worker;
 /// Writes and reads the values that are stored with locks. The operations are recorded, and the
 /// checker later verifies that each read returned the latest write.
 pub(super) async fn run(mut worker: Worker) {
-    // These are indexes into the two clients of the worker.
     let (main_client, other_client) = (0, 1);
     while worker.is_running() {
         let lock_request = worker.locks.exclusive(&mut worker.rng);

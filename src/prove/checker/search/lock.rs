@@ -71,15 +71,11 @@ impl ModelState {
         // Each method returns whether the step is possible. If not, the modified copy is dropped.
         let is_possible = match &timed_step.step {
             Step::Grant { grant } => state.grant(*grant, history),
-            // The lease was seen as held. After a renewal, it cannot expire before `lives_until`.
             Step::Hold { grant, lives_until } => state.hold(*grant, *lives_until),
-            // Only the first release of a lease proves that it was held until then.
             Step::End { grant, is_first } => state.release(*grant, *is_first),
             // A response has reported the lease as ended, so it must be able to expire here.
             Step::Gone { grant } => state.expire(history, |holder| holder.grant == *grant),
-            // A response has listed these holders. If it is `complete`, there were no others.
             Step::See { holders, complete } => state.observe_holders(holders, *complete, history),
-            // `needed` is false if the outcome is unknown, so the write may have failed.
             Step::Set { grant, value, needed } => state.set_value(*grant, *value, *needed),
             Step::Get { value } => state.value == *value,
         };
@@ -104,8 +100,7 @@ impl ModelState {
             return false;
         }
 
-        // `clock` is the earliest time by which all steps so far can have taken effect. Remove the
-        // holders that may have expired by then and that no later step requires.
+        // Remove the holders that may have expired by `clock` and that no later step requires.
         let clock = self.clock;
         self.holders.retain(|holder| holder.earliest_end(history).is_none_or(|end| end > clock));
 
@@ -119,10 +114,8 @@ impl ModelState {
 
         self.last_token = facts.token;
 
-        // The lease cannot expire until the `dependent_steps` that observed it have taken effect.
         let holder = Holder {
             grant,
-            // This excludes renewals, which are steps of their own.
             expires_from: facts.initial_expiry,
             dependent_steps: history.dependent_steps[grant],
         };

@@ -174,8 +174,6 @@ impl<'a> Search<'a> {
                     continue;
                 };
 
-                // A step that changes nothing, such as a read, gains nothing from being placed
-                // later, so backtracking undoes it without trying its alternatives.
                 let is_read_only = state.is_equivalent(&next_state);
                 self.stack.push(LinearizedStep { step, state_before: state, is_read_only });
                 self.unlink(step);
