@@ -268,9 +268,8 @@ impl Client {
         }
     }
 
-    /// Performs the next step of the mixed workload. Ten steps consist of five uncontended pairs,
-    /// two lease renewals, one session renewal, one read and one contended pair. A pair is an
-    /// acquire and its release. Each client starts at a different offset in this cycle.
+    /// Performs the next step of the mixed workload. Each client starts at a different offset in
+    /// this cycle.
     async fn mixed(
         &mut self,
         run: &RunState,
@@ -313,7 +312,6 @@ impl Client {
         name: &str,
         wait: Duration,
     ) -> Result<Instant, RequestError> {
-        // A contended lock gets a short TTL, because a lost release blocks the other clients.
         let ttl = if wait.is_zero() { PAIR_TTL } else { SHARED_TTL };
         let lease = self.connection.acquire(name, self.number, ttl, wait).await?;
         let acquired_at = run.record_success(scheduled_at, OpKind::Acquire);

@@ -166,7 +166,6 @@ impl RunData<'_> {
             longest_gap_began_s: gap.started_us as f64 / 1e6,
             errors: self.stats.errors.load(Relaxed),
             first_error: self.stats.first_error.get().cloned(),
-            // Operations that were due at the fixed rate, but had not started when the run ended.
             missed: self.missed,
             syncs_per_s: self.syncs_per_s(seconds),
             nodes: self.nodes(operations, seconds),

@@ -129,8 +129,6 @@ async fn clean_up(
 }
 
 /// Prepares the clients, runs the warm-up and the measurement, and computes the report.
-/// `live_locks` counts the preloaded locks, and `growth` samples the nodes before and after that
-/// preload.
 async fn measure(
     plan: &BenchPlan,
     prefix: &Arc<str>,
@@ -174,7 +172,6 @@ async fn measure(
         stats: &run.stats,
         elapsed: ended_at.saturating_duration_since(run.stats.start),
         operations_by_client,
-        // Operations that the pacer had scheduled, but that no client started before the end.
         missed: count_missed(&run, ended_at),
         before,
         after,
