@@ -1,5 +1,4 @@
-//! Detects that a client has disconnected, and cancels its requests. No other module makes this
-//! decision.
+//! Detects that a client has disconnected, and cancels its requests.
 //!
 //! An acquire that completes after its client has disconnected leaves a lock that stays held until
 //! its TTL expires. But end of file (EOF) on the socket is ambiguous: the client may be gone, or it
@@ -16,6 +15,9 @@
 //! For this to work, a protocol must read through a [`WatchedStream`], and must keep reading while
 //! it handles a request. It reads ahead only a limited amount, so a disconnect behind a long pipeline
 //! is noticed late.
+//!
+//! `net::timeouts` and `redis::read_ahead` report how long a request has waited. A multiplexed HTTP
+//! connection treats every EOF as a disconnect, and cancels its requests itself.
 
 use std::io;
 use std::net::SocketAddr;
@@ -243,7 +245,6 @@ impl WatchedStream {
             return;
         }
 
-        // A client that only half-closes does so right after its request, and still reads the response.
         // After a process pause, the request may have been in the socket long before its EOF.
         let is_late =
             self.idle_since.is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WINDOW);
