@@ -35,7 +35,7 @@ fn upgrade(fixture: &mut Fixture, node: u64, level: u16) {
 #[ignore = "slow: simulates a rolling upgrade"]
 fn feature_level_rises_after_last_upgrade_and_halts_unsupported_node() {
     let mut fixture = Fixture::new(&[(1, LEVEL + 1), (2, LEVEL + 1)]);
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "nobody serves");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     let settled = fixture.runs_until(3_000, |fixture| fixture.violation().is_some());
     assert!(!settled, "with one member of the older build: {:?}", fixture.violation());
     upgrade(&mut fixture, 3, LEVEL + 1);

@@ -19,7 +19,7 @@ fn transfer_to_crashed_node_elects_another_leader() {
         let mut fixture = Fixture::new(&[]);
         assert!(
             fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()),
-            "nobody serves"
+            "no node serves"
         );
         let leader = fixture.cluster.serving().expect("the node serves");
         let lost = leader % 3 + 1;
@@ -30,7 +30,7 @@ fn transfer_to_crashed_node_elects_another_leader() {
         assert!(stops, "node {leader} serves although it gave its leadership away");
         let served =
             fixture.runs_until(SERVED_WITHIN_MS, |fixture| fixture.cluster.serving().is_some());
-        assert!(served, "nobody serves with node {lost} away for {away_ms} ms");
+        assert!(served, "no node serves with node {lost} away for {away_ms} ms");
         // The new leader keeps serving.
         let index = fixture.cluster.newest_index();
         let writes = move |fixture: &Fixture| fixture.cluster.newest_index() > index + 50;
@@ -48,7 +48,7 @@ const SERVED_AFTER_OFFERS_MS: u64 = 2 * ELECTION_MAX_MS + 200;
 #[test]
 fn failed_transfer_is_retried_with_returning_follower() {
     let mut fixture = Fixture::new(&[]);
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "nobody serves");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     let leader = fixture.cluster.serving().expect("the node serves");
     let (lost, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let (survival, away_ms) = (Survival::Everything, TIMEOUT_MS);
@@ -60,14 +60,14 @@ fn failed_transfer_is_retried_with_returning_follower() {
     fixture.cluster.step(HEALING, &Step::Transfer { to: lost });
     let served = |fixture: &Fixture| fixture.cluster.serving().is_some();
     fixture.runs_until(5, |_| false);
-    assert!(!fixture.runs_until(BACK_MS, served), "somebody serves with one of three alive");
+    assert!(!fixture.runs_until(BACK_MS, served), "a node serves with one of three alive");
     // From here on the log of the returning node renews the lease of the old leader, so it would
     // not vote for another node.
     fixture.cluster.step(HEALING, &Step::Start { node: behind });
     let left_ms = SERVED_AFTER_OFFERS_MS - BACK_MS;
     assert!(
         fixture.runs_until(left_ms, served),
-        "nobody serves {left_ms} ms after node {behind} came"
+        "no node serves {left_ms} ms after node {behind} started"
     );
     assert_eq!(fixture.violation(), None);
 }

@@ -19,7 +19,7 @@ use crate::support::stop_guard::StopGuard;
 
 /// The timeouts of redsync, redis-rb and Jedis, in milliseconds.
 const CLIENT_TIMEOUTS_MS: [u64; 3] = [400, 1_000, 2_000];
-/// Interval between kills when `OARLOCK_HANG_UPS` requests a long run. The default run kills the
+/// Interval between kills when `OARLOCK_KILLS` requests a long run. The default run kills the
 /// next leader as soon as the previous one has restarted.
 const KILL_EVERY: Duration = Duration::from_secs(10);
 /// A busy host can keep all clients from timing out within one election. The test then kills up to
@@ -228,7 +228,7 @@ fn clients_that_time_out_at_paused_node_hold_no_lock() {
 #[test]
 #[ignore = "slow: waits for two slow elections"]
 fn disconnects_during_failover_leave_no_unlogged_lock() {
-    let long_run = std::env::var("OARLOCK_HANG_UPS").ok();
+    let long_run = std::env::var("OARLOCK_KILLS").ok();
     let kills = long_run.as_ref().map_or(2, |kills| kills.parse().expect("the text is a number"));
     let (mut cluster, nodes) = cluster_with_all_protocols(SLOW_ELECTIONS);
     let disconnects = Mutex::new(Vec::new());

@@ -141,7 +141,7 @@ impl Cluster {
             self.common.coverage.reach("a leader replaced with all else healthy");
             self.slowest_recovery_ms = self.slowest_recovery_ms.max(now - since);
         } else if healthy {
-            let why = format!("recovery: nobody serves {} ms after the leader", now - since);
+            let why = format!("recovery: no node serves {} ms after the leader", now - since);
             lock(&self.common.oracle).report_violation(why);
         }
         (self.progress.lost, self.progress.healthy_since) = (None, None);
