@@ -35,10 +35,12 @@ use crate::workload::{acquire, lease_id, name, own_ttl, session_id};
 
 /// The default and maximum number of leases in the state machine.
 const LEASES: u64 = 10_000_000;
-/// The limit for one command or query.
-const INSTRUCTIONS_MAX: u64 = 50_000_000;
-/// The instructions are counted for the longest step of this many kinds.
+/// The limit for one command or query, which is 5 to 10 ms.
+const INSTRUCTIONS_MAX: u64 = 25_000_000;
+/// The instructions are counted for the longest steps of this many kinds.
 const COUNTED_KINDS: usize = 24;
+/// An interrupt can make a short step look like the longest, so several of each kind are counted.
+const COUNTED_PER_KIND: usize = 3;
 const HOUR_MS: u64 = 3_600_000;
 /// The grace period of waiters, and the TTL of the sessions that must expire.
 const SHORT_MS: u64 = 5_000;
@@ -60,7 +62,8 @@ struct Bench {
     step_count: u64,
     /// The numbers of the steps whose instructions are counted.
     counted: BTreeSet<u64>,
-    longest: BTreeMap<&'static str, Step>,
+    /// The longest steps of each kind, in descending order.
+    longest: BTreeMap<&'static str, Vec<Step>>,
 }
 
 /// One command, or one call of a query.
@@ -132,10 +135,9 @@ impl Bench {
         let began = cpu_time();
         let result = step(&mut self.machine);
         let timed = Step { cpu_time: cpu_time().saturating_sub(began), number: self.step_count };
-        let longest = self.longest.entry(what).or_insert(timed);
-        if timed.cpu_time > longest.cpu_time {
-            *longest = timed;
-        }
+        let longest = self.longest.entry(what).or_default();
+        longest.insert(longest.partition_point(|other| other.cpu_time > timed.cpu_time), timed);
+        longest.truncate(COUNTED_PER_KIND);
         result
     }
 
@@ -464,8 +466,8 @@ impl Bench {
     }
 }
 
-/// Runs all cases, and returns the longest step of each kind.
-pub(crate) fn run(leases: u64, counted: BTreeSet<u64>) -> Vec<(&'static str, Step)> {
+/// Runs all cases, and returns the longest steps of each kind.
+pub(crate) fn run(leases: u64, counted: BTreeSet<u64>) -> Vec<(&'static str, Vec<Step>)> {
     let (machine, now, longest) = (Machine::new(), LeaseTime(1_000_000), BTreeMap::new());
     let mut bench = Bench { machine, now, fresh: LEASES, step_count: 0, counted, longest };
     bench.query_history();
@@ -486,9 +488,12 @@ pub(crate) fn run(leases: u64, counted: BTreeSet<u64>) -> Vec<(&'static str, Ste
 /// Prints the longest commands and queries, and fails if one exceeds [`INSTRUCTIONS_MAX`].
 pub(crate) fn report(leases: Option<u64>) -> ExitCode {
     let leases = leases.unwrap_or(LEASES).min(LEASES);
-    let mut steps = run(leases, BTreeSet::new());
-    steps.sort_unstable_by_key(|(_, step)| Reverse(step.cpu_time));
-    steps.truncate(COUNTED_KINDS);
+    let mut kinds = run(leases, BTreeSet::new());
+    kinds.sort_unstable_by_key(|(_, longest)| Reverse(longest[0].cpu_time));
+    let mut steps = Vec::new();
+    for (what, longest) in kinds.into_iter().take(COUNTED_KINDS) {
+        steps.extend(longest.into_iter().map(|step| (what, step)));
+    }
     // The counts arrive in the order of the steps.
     steps.sort_unstable_by_key(|(_, step)| step.number);
 
@@ -505,6 +510,8 @@ pub(crate) fn report(leases: Option<u64>) -> ExitCode {
 
     let mut rows: Vec<_> = counts.into_iter().zip(steps).collect();
     rows.sort_unstable_by_key(|(count, _)| Reverse(*count));
+    let mut listed = BTreeSet::new();
+    rows.retain(|(_, (what, _))| listed.insert(*what));
     println!("longest commands and queries beside {leases} leases");
     for (count, (what, step)) in &rows {
         let time_ms = step.cpu_time.as_secs_f64() * 1_000.0;
