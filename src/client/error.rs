@@ -45,7 +45,8 @@ const MAY_BE_TOO_OLD: &str = " (the cluster may be too old)";
 /// A failed request. The variant indicates whether the request may have been applied.
 #[derive(Debug, Clone)]
 pub enum ClientError {
-    /// The cluster rejected the request. Nothing changed.
+    /// The cluster rejected the request, which changed nothing. Only after a 401 or 403 may an earlier
+    /// attempt have taken effect, while the credential was still valid.
     Refused(Box<Problem>),
     /// No node, or no leader, was reachable before the deadline. The request was not applied.
     Unreachable(String),
