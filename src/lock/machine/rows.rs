@@ -79,9 +79,9 @@ impl Machine {
     }
 
     /// Creates a state that has only the fields of the [`Meta`] row.
-    pub(crate) fn with_meta(meta: Meta, limits: Limits) -> Self {
+    pub(crate) fn with_meta(meta: Meta, limits: &Limits) -> Self {
         let Meta { level, clock, token_last, revision } = meta;
-        Self { limits, clock, level, token_last, revision, ..Self::default() }
+        Self { limits: *limits, clock, level, token_last, revision, ..Self::default() }
     }
 
     /// Inserts a lock without leases, and returns its slot.

@@ -4,17 +4,19 @@
 //! The state machine never sees the work itself. It knows only how the grant ended, and whether the
 //! client reported a failure.
 //!
-//! The search is incremental. It reads at most the whole history, which is bounded.
+//! An incremental search first collects the runs in the ring of the history. The archive is already
+//! ordered by lock, so it is read in place.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::mem::take;
-use core::ops::ControlFlow;
+use core::ops::{Bound, ControlFlow};
 
 use crate::machine::Machine;
+use crate::rules::freezes::FIRST_NAME;
+use crate::state::history::PastGrant;
 pub use crate::state::history::RunResult;
-use crate::state::history::{ArchiveCursor, PastGrant};
 use crate::state::lock_table::Lock;
 use crate::types::command::{KEPT_KEY, RESULT_KEY};
 use crate::types::ids::{LeaseId, LockName, Token};
@@ -44,42 +46,33 @@ impl Run {
     }
 }
 
-/// What the history has about the runs of one lock.
+/// What the ring has about the runs of one lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastRuns {
     /// The grant that ended last.
-    pub(super) last: Run,
+    last: Run,
     /// The wall-clock time at which the last successful run ended, in milliseconds since 1970.
-    pub(super) success_wall_ms: Option<u64>,
+    success_wall_ms: Option<u64>,
 }
 
-/// The result of a [`RunSearch`]. It has every lock that has an ended grant in the history.
+/// The result of a [`RunSearch`]. It has every lock that has a grant in the ring.
 pub type RunsByLock = BTreeMap<LockName, LastRuns>;
 
 /// The cursor of an incremental search for the last runs of many locks.
 #[derive(Debug)]
 pub struct RunSearch {
+    prefixes: Vec<String>,
     /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
-    archive: ArchiveCursor,
-    found: FoundRuns,
-}
-
-#[derive(Debug)]
-struct FoundRuns {
-    prefixes: Vec<String>,
     runs: RunsByLock,
 }
 
 impl RunSearch {
     /// Starts a search among the locks under `prefixes`.
     pub fn new(prefixes: Vec<String>) -> Self {
-        let archive = ArchiveCursor::new(prefixes.clone());
-        Self { end: None, archive, found: FoundRuns { prefixes, runs: RunsByLock::new() } }
+        Self { prefixes, end: None, runs: RunsByLock::new() }
     }
-}
 
-impl FoundRuns {
     /// Whether the search is about this lock. A freeze is stored like a lock, but has no runs.
     fn includes(&self, name: &LockName) -> bool {
         let is_under = |prefix: &String| name.as_str().starts_with(prefix);
@@ -110,7 +103,7 @@ impl FoundRuns {
 
 impl Machine {
     /// Scans more ended grants, up to an effort of about `at_most`. Returns the last runs once the
-    /// whole history is scanned.
+    /// whole ring is scanned.
     ///
     /// Skipping a grant costs 1. A run under the search's prefixes can cost more, because its
     /// metadata is read to tell success from failure.
@@ -118,22 +111,57 @@ impl Machine {
         let mut effort = 0_usize;
         for (number, filter, chunk) in self.history().back_from(search.end) {
             search.end = Some(number);
-            let may_match =
-                search.found.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix));
-            effort = effort.saturating_add(if may_match { search.found.add(chunk) } else { 1 });
+            let may_match = search.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix));
+            effort = effort.saturating_add(if may_match { search.add(chunk) } else { 1 });
             if effort >= at_most {
                 return ControlFlow::Continue(());
             }
         }
+        ControlFlow::Break(take(&mut search.runs))
+    }
 
-        // The archive comes last, because it is older, and grants move into it during the search.
-        // An empty ring has left no cursor, and the next call must not read newer grants either.
-        search.end = Some(0);
-        let effort_left = at_most.saturating_sub(effort);
-        search
-            .archive
-            .scan(&self.history().archive, effort_left, |grants| search.found.add(grants))
-            .map_break(|()| take(&mut search.found.runs))
+    /// Iterates in order over the locks under `prefix` that follow `after`. With `runs`, this includes
+    /// the free locks that only the history knows.
+    pub(super) fn locks_under<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&'a LockName>,
+        runs: Option<&'a RunsByLock>,
+    ) -> impl Iterator<Item = (&'a LockName, &'a Lock)> {
+        // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
+        let first = after.map_or(prefix.max(FIRST_NAME), LockName::as_str);
+        let range = (Bound::Included(first), Bound::Unbounded);
+        let mut in_table = self.locks().range(range).peekable();
+        let in_ring = runs.map(|runs| runs.range::<str, _>(range));
+        let mut in_ring = in_ring.into_iter().flatten().map(|(name, _)| name).peekable();
+        let archived = runs.map(|_| self.history().archive.iter_from(first));
+        let mut archived = archived.into_iter().flatten().map(|(name, _)| name).peekable();
+
+        let merged = core::iter::from_fn(move || {
+            let next_in_table = in_table.peek().map(|(name, _)| *name);
+            let candidates = [next_in_table, in_ring.peek().copied(), archived.peek().copied()];
+            let name = candidates.into_iter().flatten().min()?;
+            in_ring.next_if_eq(&name);
+            archived.next_if_eq(&name);
+            Some(in_table.next_if(|(other, _)| *other == name).unwrap_or((name, Lock::free())))
+        });
+        merged
+            .skip_while(move |(name, _)| Some(*name) == after)
+            .take_while(move |(name, _)| name.as_str().starts_with(prefix))
+    }
+
+    /// Returns the run of a lock that ended last.
+    pub(super) fn last_ended_run(&self, name: &LockName, runs: &RunsByLock) -> Option<Run> {
+        match runs.get(name) {
+            Some(in_ring) => Some(in_ring.last.clone()),
+            None => self.history().archive.of(name).last().cloned().map(Run),
+        }
+    }
+
+    /// Returns the wall-clock time at which the last successful run of a lock ended.
+    pub(super) fn last_success_wall_ms(&self, name: &LockName, runs: &RunsByLock) -> Option<u64> {
+        let archived = || Some(self.history().archive.last_success(name)?.end.as_ref()?.wall_ms);
+        runs.get(name).and_then(|in_ring| in_ring.success_wall_ms).or_else(archived)
     }
 
     /// Returns the effort of [`Self::failed_holder`] that depends on the size of the metadata.

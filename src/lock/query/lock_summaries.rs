@@ -3,11 +3,10 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::mem::take;
-use core::ops::{Bound, ControlFlow};
+use core::ops::ControlFlow;
 
 use crate::machine::Machine;
-use crate::query::last_runs::{LastRuns, Run, RunsByLock};
-use crate::rules::freezes::FIRST_NAME;
+use crate::query::last_runs::{Run, RunsByLock};
 use crate::state::lock_table::Lock;
 use crate::types::feature_level::LEVEL_OF_FAILURE_REPORTS;
 use crate::types::ids::LockName;
@@ -46,7 +45,6 @@ pub struct LockSummaries {
 pub struct SummarySearch {
     prefix: String,
     locks_max: usize,
-    /// The runs of the locks that are not summarized yet.
     runs: RunsByLock,
     summaries: LockSummaries,
 }
@@ -66,51 +64,38 @@ impl Machine {
         search: &mut SummarySearch,
         at_most: usize,
     ) -> ControlFlow<LockSummaries> {
+        let SummarySearch { prefix, locks_max, runs, summaries } = search;
+        let after = summaries.locks.last().map(|previous| previous.name.clone());
         let mut effort = 0_usize;
-        while effort < at_most.max(1) {
-            let next_name = self.next_summarized(search);
-            let is_full = search.summaries.locks.len() >= search.locks_max;
-            search.summaries.is_truncated = is_full && next_name.is_some();
-            let Some(name) = next_name.filter(|_| !is_full) else {
-                return ControlFlow::Break(take(&mut search.summaries));
-            };
-
-            let runs = search.runs.remove(&name);
-            let lock = self.locks().get(&name).unwrap_or(Lock::free());
-            // `summarize` scans the metadata of one holder for a report that its job has failed.
-            effort = effort.saturating_add(self.failed_holder_cost(&name, lock).max(1));
-            search.summaries.locks.push(self.summarize(name, lock, runs));
+        for (name, lock) in self.locks_under(prefix, after.as_ref(), Some(runs)) {
+            if summaries.locks.len() >= *locks_max {
+                summaries.is_truncated = true;
+                break;
+            }
+            if effort >= at_most.max(1) {
+                return ControlFlow::Continue(());
+            }
+            effort = effort.saturating_add(self.failed_holder_cost(name, lock).max(1));
+            summaries.locks.push(self.summarize(name.clone(), lock, runs));
         }
-        ControlFlow::Continue(())
+        ControlFlow::Break(take(summaries))
     }
 
-    /// Returns the lowest name that is not summarized yet, from the lock table or from the history.
-    fn next_summarized(&self, search: &SummarySearch) -> Option<LockName> {
-        let start = match search.summaries.locks.last() {
-            Some(previous) => Bound::Excluded(previous.name.as_str()),
-            // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
-            None => Bound::Included(search.prefix.as_str().max(FIRST_NAME)),
-        };
-        let in_table = self.locks().range((start, Bound::Unbounded)).next().map(|(name, _)| name);
-        let in_table = in_table.filter(|name| name.as_str().starts_with(&search.prefix));
-        in_table.into_iter().chain(search.runs.keys().next()).min().cloned()
-    }
-
-    fn summarize(&self, name: LockName, lock: &Lock, runs: Option<LastRuns>) -> LockSummary {
+    fn summarize(&self, name: LockName, lock: &Lock, runs: &RunsByLock) -> LockSummary {
         let oldest_holder = self.table().holders(lock).next();
         let oldest_grant = oldest_holder.and_then(|(_, lease_id)| self.present_grant(lease_id));
         let failed_holder = self.failed_holder(&name, lock);
 
         // At an older feature level, a failed run ends with a plain release too.
         let knows_failures = self.level() >= LEVEL_OF_FAILURE_REPORTS;
-        let success_wall_ms = runs.as_ref().and_then(|runs| runs.success_wall_ms);
+        let success_wall_ms = self.last_success_wall_ms(&name, runs);
 
         LockSummary {
             held_since_wall_ms: oldest_grant.map(|grant| grant.granted_wall_ms),
             waiter_count: count(lock.queue.len()),
             is_frozen: self.table().is_frozen(&name, None),
             is_kept: failed_holder.as_ref().is_some_and(Run::keeps_lock),
-            last_run: failed_holder.or(runs.map(|runs| runs.last)),
+            last_run: failed_holder.or_else(|| self.last_ended_run(&name, runs)),
             success_wall_ms: success_wall_ms.filter(|_| knows_failures),
             name,
         }

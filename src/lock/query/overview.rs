@@ -7,15 +7,15 @@
 
 use alloc::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::mem::take;
-use core::ops::{Bound, ControlFlow};
+use core::ops::ControlFlow;
 
 use crate::machine::Machine;
 use crate::query::last_runs::{Run, RunsByLock};
 use crate::query::overview_order::{SortKey, SortOrder, SortedLock};
 use crate::query::{LockView, WaiterView};
-use crate::rules::freezes::FIRST_NAME;
 use crate::state::lock_table::Lock;
 use crate::types::command::named::HOLDER_KEY;
 use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Token};
@@ -98,9 +98,8 @@ pub struct OverviewSearch {
     after: Option<LockName>,
     /// The visit that the previous call has left unfinished.
     paused: Option<LockVisit>,
-    runs: RunsByLock,
-    /// The locks of `runs` that have not been visited.
-    unvisited: BTreeSet<LockName>,
+    /// Shared, so that a scan can read it while it changes the other fields.
+    runs: Arc<RunsByLock>,
     /// The first `skip + limit` locks so far.
     first_locks: BinaryHeap<SortKey>,
     /// The names of the page that are not copied yet, the next one last.
@@ -169,8 +168,7 @@ impl OverviewSearch {
     /// of these locks if `params` includes runs, and is empty otherwise.
     pub fn new(prefixes: Vec<String>, params: OverviewParams, runs: RunsByLock) -> Self {
         let words = params.find.split_whitespace().map(str::to_lowercase).collect();
-        let unvisited = runs.keys().cloned().collect();
-        Self { params, words, prefixes, runs, unvisited, ..Self::default() }
+        Self { params, words, prefixes, runs: Arc::new(runs), ..Self::default() }
     }
 
     /// Counts a matching lock, and keeps it if it is among the first ones so far.
@@ -207,16 +205,11 @@ impl Machine {
             }
         }
 
+        let runs = Arc::clone(&search.runs);
+        let runs = search.params.includes_runs.then_some(&*runs);
         while let Some(prefix) = search.prefixes.last().cloned() {
             let after = search.after.take();
-            let start = match &after {
-                Some(name) => Bound::Excluded(name.as_str()),
-                // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
-                None => Bound::Included(prefix.as_str().max(FIRST_NAME)),
-            };
-
-            let locks = self.locks().range((start, Bound::Unbounded));
-            for (name, lock) in locks.take_while(|(name, _)| name.as_str().starts_with(&prefix)) {
+            for (name, lock) in self.locks_under(&prefix, after.as_ref(), runs) {
                 self.survey(search, LockVisit::new(name, &search.words), lock, &mut effort_left);
                 if effort_left == 0 {
                     search.after = Some(name.clone());
@@ -224,16 +217,6 @@ impl Machine {
                 }
             }
             search.prefixes.pop();
-        }
-
-        // These locks have past runs, but the scan did not find them: the lock table omits a free
-        // lock that stores nothing.
-        while let Some(name) = search.unvisited.pop_first() {
-            let lock = self.locks().get(&name).unwrap_or(Lock::free());
-            self.survey(search, LockVisit::new(&name, &search.words), lock, &mut effort_left);
-            if effort_left == 0 {
-                return ControlFlow::Continue(());
-            }
         }
 
         // All locks are visited. The heap yields the page from its end, and retains the `skip` locks
@@ -310,7 +293,6 @@ impl Machine {
     /// Counts a lock whose clients have been read, and keeps its name if it may be on the page.
     fn count_lock(&self, search: &mut OverviewSearch, visit: &mut LockVisit, lock: &Lock) {
         let name = &visit.name.clone();
-        search.unvisited.remove(name);
         let is_held = !lock.holders.is_empty();
         let overview = &mut search.overview;
         overview.held_count = overview.held_count.saturating_add(u64::from(is_held));
@@ -381,7 +363,7 @@ impl Machine {
         if !search.params.includes_runs {
             return None;
         }
-        self.failed_holder(name, lock).or_else(|| Some(search.runs.get(name)?.last.clone()))
+        self.failed_holder(name, lock).or_else(|| self.last_ended_run(name, &search.runs))
     }
 
     /// Copies the locks of the page, up to an effort of about `at_most`. Returns the overview once

@@ -48,7 +48,7 @@ impl Machine {
         for (key, row) in rows {
             rows_by_kind.add_row(key, row)?;
         }
-        rows_by_kind.assemble(limits)
+        rows_by_kind.assemble(&limits)
     }
 }
 
@@ -162,7 +162,7 @@ impl RowsByKind {
     }
 
     /// Builds the state from the rows, mostly through the operations that commands use.
-    fn assemble(self, limits: Limits) -> Result<Machine, InvalidSnapshotError> {
+    fn assemble(self, limits: &Limits) -> Result<Machine, InvalidSnapshotError> {
         let meta = self.meta.ok_or_else(|| invalid("the lease clock row is missing"))?;
         // The state depends on rules that this binary does not have.
         if meta.level > LEVEL {

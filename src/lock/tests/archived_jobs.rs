@@ -27,13 +27,13 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(limits: Limits) -> Self {
+    fn new(&limits: &Limits) -> Self {
         Self { machine: Machine::with_limits(limits), wall_ms: 0 }
     }
 
     /// Has a ring of 8 grants, and an archive of about 100 locks.
     fn small() -> Self {
-        Self::new(Limits {
+        Self::new(&Limits {
             history_max: 8,
             tombstones_per_chunk: 1,
             archived_bytes_max: 34_000,
@@ -105,7 +105,7 @@ fn eleven_floods(number: usize) -> String {
 /// Each job succeeds and then fails, between floods that fill the archive.
 fn assert_jobs_survive(job: Naming, flood: Naming, flood_metadata: &Metadata) {
     let metadata = Metadata::default().with("command", &"x".repeat(150)).expect("it is valid");
-    let mut cluster = Cluster::new(Limits::default());
+    let mut cluster = Cluster::new(&Limits::default());
     for (round, succeeds) in [true, false].into_iter().enumerate() {
         for number in 0..JOBS {
             cluster.run(&job(number), &metadata, succeeds);
@@ -191,7 +191,7 @@ fn new_prefix_gets_its_share_during_burst_of_loose_names() {
 
 #[test]
 fn job_that_keeps_failing_keeps_last_success() {
-    let mut cluster = Cluster::new(Limits { history_max: 256, ..Limits::default() });
+    let mut cluster = Cluster::new(&Limits { history_max: 256, ..Limits::default() });
     for number in 0..2_000 {
         cluster.wall_ms = number;
         cluster.run("job", &Metadata::default(), number <= 500);

@@ -14,6 +14,7 @@ use oarlock_core::machine::Machine;
 use oarlock_core::query::KeyView;
 use oarlock_core::query::history_search::TokenSearch;
 use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
+use oarlock_core::query::lock_summaries::SummarySearch;
 use oarlock_core::query::overview::{OverviewParams, OverviewSearch};
 use oarlock_core::query::recent_grants::{HistoryScope, RecentSearch};
 use oarlock_core::time::{LockDelay, Wait};
@@ -114,8 +115,17 @@ fn searches_pause_within_the_archive() {
     }
 
     let start = || RunSearch::new(vec!["job-".to_owned()]);
-    let (runs, steps) = in_steps(&machine, start, Machine::search_runs);
-    assert_eq!(runs.len(), 200);
+    let (runs, _) = in_steps(&machine, start, Machine::search_runs);
+
+    let start = || SummarySearch::new("job-".to_owned(), runs.clone(), 1_000);
+    let (summaries, steps) = in_steps(&machine, start, Machine::search_summaries);
+    assert_eq!(summaries.locks.iter().filter_map(|lock| lock.success_wall_ms).count(), 200);
+    assert!(steps >= 20, "{steps} steps");
+
+    let params = OverviewParams { includes_runs: true, limit: 5, ..OverviewParams::default() };
+    let start = || OverviewSearch::new(vec!["job-".to_owned()], params.clone(), runs.clone());
+    let (overview, steps) = in_steps(&machine, start, Machine::search_overview);
+    assert_eq!((overview.match_count, overview.last_runs.len()), (200, 5));
     assert!(steps >= 20, "{steps} steps");
 
     let start = || RecentSearch::new(HistoryScope::Prefix("job-".to_owned()), 0, 50, usize::MAX);

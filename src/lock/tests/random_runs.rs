@@ -74,7 +74,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(limits: Limits) -> Self {
+    fn new(&limits: &Limits) -> Self {
         let (machine, copy) = (Machine::with_limits(limits), Machine::with_limits(limits));
         Self {
             limits,
@@ -170,7 +170,7 @@ impl Run {
 fn run(seed: u64) {
     let limits = if seed.is_multiple_of(2) { small_limits() } else { Limits::default() };
     let has_leader = !seed.is_multiple_of(3);
-    let (mut run, mut clients) = (Run::new(limits), CommandGenerator::new(seed));
+    let (mut run, mut clients) = (Run::new(&limits), CommandGenerator::new(seed));
     let copied_every = 1 + usize::try_from(clients.rng.below(40)).expect("the number fits");
     for index in 0..ENTRIES {
         let commands = clients.commands(LEVEL);

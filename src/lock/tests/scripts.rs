@@ -75,7 +75,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(limits: Limits) -> Self {
+    fn new(&limits: &Limits) -> Self {
         let machine = Machine::with_limits(limits);
         Self { machine, stored: BTreeMap::new(), flushed: Vec::new(), limits }
     }
@@ -138,7 +138,7 @@ impl Run {
 fn run(text: &str, mut wall_ms: impl FnMut() -> u64) -> String {
     let mut lines = text.lines().filter(|line| !line.starts_with("  ")).peekable();
     let mut output: Vec<String> = Vec::new();
-    let mut run = Run::new(Limits::default());
+    let mut run = Run::new(&Limits::default());
     let mut level = LEVEL;
     while let Some(line) = lines.next() {
         output.push(line.to_string());
@@ -158,7 +158,7 @@ fn run(text: &str, mut wall_ms: impl FnMut() -> u64) -> String {
         } else if let Some(number) = line.strip_prefix("level ") {
             level = parse::number(number);
         } else if line.starts_with("limits") {
-            run = Run::new(parse::limits(line));
+            run = Run::new(&parse::limits(line));
         } else {
             assert!(line.is_empty() || line.starts_with('#'), "not a script line: {line}");
         }

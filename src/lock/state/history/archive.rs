@@ -258,6 +258,10 @@ impl Archive {
         self.locks.get(name).map_or(&[], ArchivedLock::grants)
     }
 
+    pub(crate) fn last_success(&self, name: &LockName) -> Option<&PastGrant> {
+        self.locks.get(name)?.last_success()
+    }
+
     /// Iterates in order over the locks whose names are not below `first`, each with its entries.
     pub(crate) fn iter_from(
         &self,

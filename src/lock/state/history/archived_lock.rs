@@ -59,6 +59,10 @@ impl ArchivedLock {
         &self.row.grants
     }
 
+    pub(super) fn last_success(&self) -> Option<&PastGrant> {
+        self.grants().get(self.success?)
+    }
+
     pub(super) fn count_entering_ring(&mut self, grant: &PastGrant) {
         if grant.token > self.row.since {
             self.in_ring = self.in_ring.saturating_add(1);

@@ -28,7 +28,7 @@ pub(crate) type Comparison = Result<(), String>;
 pub(crate) fn compare(script: &Script, mut observer: Option<&mut Observer>) -> Comparison {
     let mut pair = Pair {
         machine: Machine::with_limits(script.limits()),
-        model: ReferenceModel::new(script.limits()),
+        model: ReferenceModel::new(&script.limits()),
         stored_rows: BTreeMap::new(),
         locks: LOCKS.map(parse::name).into(),
         leases: BTreeSet::new(),

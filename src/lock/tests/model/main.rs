@@ -160,7 +160,7 @@ fn batching_commands_into_entries_changes_no_result() {
 
 /// Applies a step to a state machine and to its replica, which must stay equal. Where the script
 /// flushes, the replica is then rebuilt from the rows, as after a restart.
-fn apply_with_replica(machine: &mut Machine, replica: &mut Machine, limits: Limits, step: &Step) {
+fn apply_with_replica(machine: &mut Machine, replica: &mut Machine, limits: &Limits, step: &Step) {
     let entry = step.entry();
     assert_eq!(apply(replica, &entry), apply(machine, &entry), "after @{}", step.line);
     assert_eq!(machine.check(), Ok(()), "after @{}", step.line);
@@ -170,7 +170,7 @@ fn apply_with_replica(machine: &mut Machine, replica: &mut Machine, limits: Limi
     }
 }
 
-fn rebuilt(machine: &Machine, limits: Limits) -> Machine {
+fn rebuilt(machine: &Machine, &limits: &Limits) -> Machine {
     // A state store may return its rows in any order.
     let rows: Vec<(RowKey, Row)> = machine.rows().collect();
     let mut replica =
@@ -187,7 +187,7 @@ fn state_machine_rebuilt_from_rows_matches_original() {
         let mut machine = Machine::with_limits(limits);
         let mut replica = machine.clone();
         for step in &script.steps {
-            apply_with_replica(&mut machine, &mut replica, limits, step);
+            apply_with_replica(&mut machine, &mut replica, &limits, step);
         }
     });
 }
@@ -205,9 +205,9 @@ fn restored_state_preserves_invariants_and_releases_holders() {
         }
 
         machine.restored(Token(0)).expect("tokens are left");
-        let mut replica = rebuilt(&machine, limits);
+        let mut replica = rebuilt(&machine, &limits);
         for step in after {
-            apply_with_replica(&mut machine, &mut replica, limits, step);
+            apply_with_replica(&mut machine, &mut replica, &limits, step);
         }
 
         for holder in HOLDERS {

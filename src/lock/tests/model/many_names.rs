@@ -65,9 +65,9 @@ fn archive_of_nested_names_matches_reference_model() {
         let limits = script.limits();
         let (mut machine, mut replica) =
             (Machine::with_limits(limits), Machine::with_limits(limits));
-        let mut model = ReferenceModel::new(limits);
+        let mut model = ReferenceModel::new(&limits);
         for step in &script.steps {
-            apply_with_replica(&mut machine, &mut replica, limits, step);
+            apply_with_replica(&mut machine, &mut replica, &limits, step);
             model.apply(step.level, step.entry().wall_ms, step.at, &step.command);
             reached.extend(model.reached_rules().iter().copied());
             assert_eq!(

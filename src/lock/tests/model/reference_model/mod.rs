@@ -151,7 +151,7 @@ fn earliest<const N: usize>(deadlines: [Option<LeaseTime>; N]) -> Option<LeaseTi
 }
 
 impl ReferenceModel {
-    pub(crate) fn new(limits: Limits) -> Self {
+    pub(crate) fn new(&limits: &Limits) -> Self {
         Self { limits, ..Self::default() }
     }
 
