@@ -215,7 +215,7 @@ impl JobRunner {
                 self.check_rejection(job, sent_at, wait);
             }
             Ok(Err(error)) => {
-                if is_not_applied(&error) && !job.has_lost_its_jwt(&error) {
+                if is_not_applied(&error) && !self.may_hide_earlier_attempt(job, &error, sent_at) {
                     self.env.oracle().record_rejected_job(&job.owner);
                 }
                 self.env.oracle().check_error(sent_at, &error);
@@ -237,6 +237,16 @@ impl JobRunner {
                 self.env.coverage.reach("a canceled job that has cleaned up");
             }
         }
+    }
+
+    /// Whether the job's JWT may have expired after an attempt whose response a fault has withheld. The
+    /// client then returns the 401, although that attempt can hold the lock; see P9.
+    fn may_hide_earlier_attempt(&self, job: &Job, error: &ClientError, sent_at: u64) -> bool {
+        // A JWT has whole seconds, so it expires up to two of them before it has certainly expired.
+        let may_have_expired = job.jwt_expired_at.is_some_and(|at| at <= self.env.now.ms() + 2_000);
+        let is_unauthenticated =
+            matches!(error, ClientError::Refused(problem) if problem.status == 401);
+        is_unauthenticated && may_have_expired && !self.env.oracle().is_calm_since(sent_at)
     }
 
     /// Checks the result "not available" of an acquire that could wait this long.
@@ -408,14 +418,6 @@ fn is_definite_rejection(error: &ClientError) -> bool {
 }
 
 impl Job {
-    /// Whether the nodes no longer accept the job's JWT. A client returns such a 401 even if an earlier
-    /// attempt got no response, and that attempt can hold the lock until its TTL expires; see "Retries"
-    /// in `docs/api/writing-a-client.md`.
-    fn has_lost_its_jwt(&self, error: &ClientError) -> bool {
-        self.jwt_expired_at.is_some()
-            && matches!(error, ClientError::Refused(problem) if problem.status == 401)
-    }
-
     fn request(&self, ttl_ms: u64) -> LockBuilder {
         // The default has the id of the real process, which differs between runs.
         let request = self.client.locks(self.locks.iter().copied());
