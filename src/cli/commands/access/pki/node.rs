@@ -404,9 +404,9 @@ fn listed_host(hosts: &[String]) -> Option<String> {
     let hosts = hosts
         .iter()
         .map(|host| host.parse::<IpAddr>().map_or_else(|_| host.clone(), |ip| ip.to_string()));
-    // Other machines cannot reach a loopback address, so prefer any other. On one machine, the
-    // nodes differ only in the addresses that not every certificate has.
-    hosts.min_by_key(|host| (is_loopback(host), LOOPBACK_HOSTS.contains(&host.as_str())))
+    // Other machines cannot reach a loopback address, so prefer any other. An address such as
+    // 127.0.0.2 was chosen on purpose, for a cluster on one machine.
+    hosts.min_by_key(|host| LOOPBACK_HOSTS.contains(&host.as_str()))
 }
 
 /// Returns the nodes that have a key and a host, except for node `own_id`. `pki forget` and
@@ -648,9 +648,17 @@ mod tests {
         let dir = dir.path();
         node(dir, 4, &["127.0.0.2".to_owned()], 9).expect("the certificate is issued");
         assert_eq!(member_ids(dir, 1), [1, 2, 3]);
+    }
 
-        node(dir, 4, &["127.0.0.2".to_owned(), "10.0.0.4".to_owned()], 9).expect("a host is added");
-        assert_eq!(config(dir, 4).api_address, "10.0.0.4:7400");
+    #[test]
+    fn nodes_on_one_machine_may_share_a_name() {
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        init(dir.path(), "locks", 9).expect("the CA is created");
+        for id in 1..=3 {
+            let hosts = [format!("127.0.0.{}", id + 1), "locks.example.com".to_owned()];
+            node(dir.path(), id, &hosts, 9).expect("the certificate is issued");
+        }
+        assert_eq!(member_ids(dir.path(), 1), [1, 2, 3]);
     }
 
     #[test]
