@@ -12,7 +12,7 @@ use oarlock_service::schedule::zone::zone as named_zone;
 
 use crate::cli::flags::warning::warn;
 
-const EXPECTED: &str = "expected a time such as \"2099-12-24 18:00\"";
+const EXPECTED: &str = "expected a time in the form \"YYYY-MM-DD HH:MM\"";
 
 /// A time as the user wrote it. Callers decide what a missing date or time zone means.
 #[derive(Debug)]

@@ -73,13 +73,11 @@ fn force_release_prints_command_that_ends_lock_delay() {
 }
 
 #[test]
-fn force_release_with_wrong_token_warns_that_lock_is_still_held() {
+fn force_release_with_wrong_token_names_cause_and_current_token() {
     let shell = Shell::new();
     let token = &shell.json("acquire revoke/typo --ttl 1h")["token"];
-    let force = "oarlock force-release revoke/typo --reason x --token";
-    let text = shell.run_expecting(0, &format!("{force} 999999999"));
-    assert_contains(&text, "warning: revoke/typo is still held");
-
-    let retried = shell.run_expecting(0, &format!("{force} {token}; {force} {token}"));
-    assert!(!retried.contains("warning"), "{retried}");
+    let text =
+        shell.run_expecting(0, "oarlock force-release revoke/typo --reason x --token 999999999");
+    assert_contains(&text, "because none has the fencing token 999999999");
+    assert_contains(&text, &format!("(token {token})"));
 }

@@ -18,7 +18,6 @@ use crate::cli::flags::duration;
 use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::quoted;
 use crate::cli::flags::parsers::lock_name;
-use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::DelayCause;
 use crate::cli::output::time_format::span_ms;
@@ -49,7 +48,7 @@ pub(crate) struct ForceReleaseArgs {
     #[arg(value_parser = lock_name)]
     name: String,
     /// Revoke only the grant with this fencing token, as shown by `oarlock inspect`. The exit code
-    /// is 0 even if no holder has it
+    /// is 0 even if no holder has it, so that a retry succeeds
     #[arg(long)]
     token: Option<u64>,
     /// Revoke all grants, including any made since you inspected the lock
@@ -97,18 +96,6 @@ pub(crate) async fn force_release(
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
     let after = client.inspect_all(name, LINEARIZABLE).await.ok();
     globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), after.as_ref()));
-
-    // The exit code is 0, because a retry must succeed after the first attempt has revoked the grant.
-    if let Some(token) = token
-        && forced.released.is_empty()
-        && after.is_some_and(|after| after.lock.held)
-    {
-        let name = quoted(name);
-        warn(&format!(
-            "{name} is still held, because no holder has the fencing token {token}; \
-             `oarlock inspect {name}` shows the current tokens"
-        ));
-    }
     Ok(())
 }
 
@@ -172,7 +159,11 @@ fn describe_without_revocation(
     after: Option<&InspectedLock>,
 ) -> String {
     let Some(requested_ms) = args.lock_delay.map(ms) else {
-        return "no matching holder to release; nothing changed".to_owned();
+        let cause = args.token.map(|token| format!(", because none has the fencing token {token}"));
+        return format!(
+            "no matching holder to release{}; nothing changed",
+            cause.unwrap_or_default()
+        );
     };
 
     // Only a comparison of the two states shows the effect. A state is missing if its read failed.
