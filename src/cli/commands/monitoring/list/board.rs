@@ -260,7 +260,8 @@ impl Board {
             let reason = if holder.metadata.contains_key(KEPT_KEY) {
                 Some("job failed; needs a manual release".to_owned())
             } else {
-                holder.warning().or_else(|| holder.metadata.get("reason").cloned())
+                let parts = [holder.warning(), holder.metadata.get("reason").cloned()];
+                parts.into_iter().flatten().reduce(|warning, reason| format!("{warning}; {reason}"))
             };
             (reason, describe_holders(lock, holder), format_age(holder.held_ms))
         } else if let Some(freeze) = freeze {
