@@ -1,7 +1,9 @@
 //! Summarizes each lock under a prefix in a few numbers, for the metrics of a team.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use core::mem::take;
 use core::ops::ControlFlow;
 
@@ -31,6 +33,16 @@ pub struct LockSummary {
     pub success_wall_ms: Option<u64>,
 }
 
+impl LockSummary {
+    /// Returns the end of the last run, or the highest value if the lock is in use.
+    fn last_use_ms(&self) -> u64 {
+        if self.held_since_wall_ms.is_some() || self.waiter_count > 0 {
+            return u64::MAX;
+        }
+        self.last_run.as_ref().map_or(0, Run::wall_ms)
+    }
+}
+
 /// The result of a [`SummarySearch`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LockSummaries {
@@ -46,13 +58,18 @@ pub struct SummarySearch {
     prefix: String,
     locks_max: usize,
     runs: RunsByLock,
-    summaries: LockSummaries,
+    /// The last lock visited.
+    after: Option<LockName>,
+    /// The summaries so far, in the order in which they would be omitted.
+    kept: BTreeMap<(u64, Reverse<LockName>), LockSummary>,
+    is_truncated: bool,
 }
 
 impl SummarySearch {
-    /// Starts a scan of the first `locks_max` locks under `prefix`, whose runs are `runs`.
+    /// Starts a scan of the locks under `prefix`, whose runs are `runs`. Beyond `locks_max`, it omits
+    /// those that have been unused for the longest time.
     pub fn new(prefix: String, runs: RunsByLock, locks_max: usize) -> Self {
-        Self { prefix, locks_max, runs, summaries: LockSummaries::default() }
+        Self { prefix, locks_max, runs, after: None, kept: BTreeMap::new(), is_truncated: false }
     }
 }
 
@@ -64,21 +81,34 @@ impl Machine {
         search: &mut SummarySearch,
         at_most: usize,
     ) -> ControlFlow<LockSummaries> {
-        let SummarySearch { prefix, locks_max, runs, summaries } = search;
-        let after = summaries.locks.last().map(|previous| previous.name.clone());
+        let SummarySearch { prefix, locks_max, runs, after, kept, is_truncated } = search;
+        let previous = after.take();
         let mut effort = 0_usize;
-        for (name, lock) in self.locks_under(prefix, after.as_ref(), Some(runs)) {
-            if summaries.locks.len() >= *locks_max {
-                summaries.is_truncated = true;
-                break;
+        for (name, lock) in self.locks_under(prefix, previous.as_ref(), Some(runs)) {
+            let summary = self.summarize(name.clone(), lock, runs);
+            kept.insert((summary.last_use_ms(), Reverse(name.clone())), summary);
+            if kept.len() > *locks_max {
+                *is_truncated = true;
+                kept.pop_first();
+                // No further lock can displace those that are in use.
+                if kept
+                    .first_key_value()
+                    .is_none_or(|((last_use_ms, _), _)| *last_use_ms == u64::MAX)
+                {
+                    break;
+                }
             }
-            if effort >= at_most.max(1) {
+
+            effort = effort.saturating_add(self.failed_holder_cost(name, lock).max(1));
+            if effort >= at_most {
+                *after = Some(name.clone());
                 return ControlFlow::Continue(());
             }
-            effort = effort.saturating_add(self.failed_holder_cost(name, lock).max(1));
-            summaries.locks.push(self.summarize(name.clone(), lock, runs));
         }
-        ControlFlow::Break(take(summaries))
+
+        let mut locks: Vec<LockSummary> = take(kept).into_values().collect();
+        locks.sort_by_cached_key(|summary| summary.name.clone());
+        ControlFlow::Break(LockSummaries { locks, is_truncated: *is_truncated })
     }
 
     fn summarize(&self, name: LockName, lock: &Lock, runs: &RunsByLock) -> LockSummary {
