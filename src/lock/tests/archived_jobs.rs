@@ -8,7 +8,7 @@ use oarlock_core::command::{
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason};
 use oarlock_core::limits::{HISTORY_MAX, Limits, TOMBSTONES_PER_CHUNK};
 use oarlock_core::machine::Machine;
-use oarlock_core::query::last_runs::RunSearch;
+use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::lock_summaries::{LockSummary, SummarySearch};
 use oarlock_core::snapshot::RowKey;
 use oarlock_core::time::{LeaseTime, LockDelay};
@@ -178,15 +178,45 @@ fn slower_flood_replaces_oldest_locks() {
 }
 
 #[test]
-fn new_prefix_gets_its_share_during_burst_of_loose_names() {
+fn new_prefix_gets_its_share_beside_slow_flood_of_plain_names() {
     let mut cluster = Cluster::small();
     let mut flood = (0..).map(|number: usize| format!("order-{number}"));
+    for job in ["db/schema", "team/job-1", "team/job-2"] {
+        cluster.run_all([job.to_owned()]);
+        for name in flood.by_ref().take(200) {
+            cluster.run_all([name]);
+            cluster.wall_ms += 1_000;
+        }
+    }
+    assert_eq!((cluster.summaries("db/").len(), cluster.summaries("team/").len()), (1, 2));
+}
+
+#[test]
+fn new_prefix_gets_its_share_during_burst_of_single_names() {
+    let mut cluster = Cluster::small();
+    let mut flood = (0..).map(|number: usize| format!("{number}/x"));
     cluster.run_all(flood.by_ref().take(200));
     for number in 0..20 {
         cluster.run_all([format!("team/job-{number}")]);
-        cluster.run_all(flood.by_ref().take(200));
+        cluster.run_all(flood.by_ref().take(50));
     }
     assert_eq!(cluster.summaries("team/").len(), 20);
+}
+
+#[test]
+fn truncated_summaries_omit_free_locks_with_oldest_runs() {
+    let mut cluster = Cluster::small();
+    for name in ["team/b", "team/a", "team/d", "team/z", "team/c"] {
+        cluster.wall_ms += 1_000;
+        cluster.run_all([name.to_owned()]);
+    }
+    cluster.flush_ring(8);
+
+    let mut search = SummarySearch::new("team/".to_owned(), RunsByLock::new(), 3);
+    let summaries = cluster.machine.search_summaries(&mut search, usize::MAX).break_value();
+    let summaries = summaries.expect("the search has no limit");
+    let names: Vec<&str> = summaries.locks.iter().map(|lock| lock.name.as_str()).collect();
+    assert_eq!((names, summaries.is_truncated), (vec!["team/c", "team/d", "team/z"], true));
 }
 
 #[test]

@@ -129,8 +129,7 @@ pub const HISTORY_MAX: usize = 65_536;
 /// with about 400 bytes of text each.
 pub const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Bytes of the last runs in the history archive, since level 9. This suffices for about 130,000
-/// locks without metadata, so that a prefix with 10,000 jobs is not the largest one even if eleven
-/// other groups of names fill the rest.
+/// locks with short names and no metadata.
 pub const ARCHIVED_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// Archived locks that have more grants than their last runs. Below level 9, all archived locks.
 pub const DETAILED_LOCKS_MAX: usize = 1_024;

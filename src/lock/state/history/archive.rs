@@ -100,13 +100,13 @@ impl Archive {
     }
 
     fn add_lock(&mut self, grant: PastGrant, context: ArchiveContext<'_>, dirty: &mut DirtyRows) {
-        // The first name of a new prefix is loose. If a burst of other loose names could drop it, the
-        // prefix would never get a share of its own. Hence the condition on the folder.
+        // Only a plain name is dropped. Any other may be the first of a new prefix, which would then
+        // never get a share of its own.
         let is_full = self.bytes.saturating_add(ArchivedLock::bytes_with_only(&grant))
             > context.limits.archived_bytes_max;
         if is_full
             && let Some(rival) = self.locks.rival_of(&grant.name)
-            && rival.is_in_same_folder
+            && rival.is_plain
             && self.is_burst(&grant, rival.name, context)
         {
             return;

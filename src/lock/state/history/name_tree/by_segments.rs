@@ -1,22 +1,25 @@
 //! The eviction rule since feature level 9, which is fair by path segment.
 //!
 //! The names under a prefix form *groups*. Each longer prefix of one more segment is a group if it
-//! has at least two names. All other names form one group together, the *loose* names. Otherwise
-//! `order-123` or `UUID/x` would each be the smallest group, and would displace every team.
+//! has at least two names. The other names are *loose*, and form two groups: those without a further
+//! slash, and those that are the only name of their prefix. Otherwise `order-123` or `UUID/x` would each
+//! be the smallest group, and would displace every team. With only one loose group, `order-123` would
+//! displace the first name of a new team before its second one arrives.
 //!
 //! ```text
-//!  ""  ── ci/ ──── ci/1  ci/2  ci/3  ci/4      the largest group, so its oldest name goes
-//!      ├─ prod/ ── prod/db  prod/web
-//!      └─ loose ── backup  order-123  4f2a/x
+//!  ""  ── ci/ ───── ci/1  ci/2  ci/3  ci/4      the largest group, so its oldest name goes
+//!      ├─ prod/ ─── prod/db  prod/web
+//!      ├─ plain ─── backup  order-123
+//!      └─ single ── 4f2a/x  db/schema
 //! ```
 //!
 //! Eviction starts at the empty prefix, and enters the largest group until that is one of loose
 //! names. The oldest of them is the *victim*. Among groups of equal size, the one with the older
-//! victim loses, then the loose names, and then the lowest prefix.
+//! victim loses, then the plain names, then the single ones, and then the lowest prefix.
 
 use core::cmp::Reverse;
 
-use super::{Fork, NameTree, Node};
+use super::{Fork, NameTree, Node, folder_len};
 use crate::collections::slab::SlotId;
 use crate::types::ids::{LockName, Token};
 
@@ -35,7 +38,8 @@ pub(in crate::state::history) struct Rank {
 pub(super) struct Summary {
     pub(super) len: u32,
     size: u32,
-    loose: Group,
+    plain: Group,
+    single: Group,
     largest_prefix: Group,
 }
 
@@ -65,7 +69,7 @@ impl Group {
 
 impl Summary {
     fn largest_group(&self) -> Group {
-        self.loose.or_larger(self.largest_prefix)
+        self.plain.or_larger(self.single).or_larger(self.largest_prefix)
     }
 
     /// Whether no group would be larger than one of this size that gains a name.
@@ -77,8 +81,8 @@ impl Summary {
 /// The loose name that a new name would displace from its own group.
 pub(in crate::state::history) struct Rival<'a> {
     pub(in crate::state::history) name: &'a LockName,
-    /// Whether the new name has no further slash after the prefix of that group.
-    pub(in crate::state::history) is_in_same_folder: bool,
+    /// Whether that is the group of names without a further slash.
+    pub(in crate::state::history) is_plain: bool,
 }
 
 impl<T> NameTree<T> {
@@ -109,13 +113,13 @@ impl<T> NameTree<T> {
             prefix = inner;
         }
 
-        let loose = prefix.summary.loose;
+        let is_plain = folder_len(new) == prefix_len;
+        let loose = if is_plain { prefix.summary.plain } else { prefix.summary.single };
         let has_loose_names = prefix.position.prefix_len == prefix_len && loose.size > 0;
         if !has_loose_names || !prefix.summary.has_none_above(loose.size) {
             return None;
         }
-        let is_in_same_folder = !new.get(usize::from(prefix_len)..)?.contains('/');
-        Some(Rival { name: &self.leaves.get(loose.victim)?.name, is_in_same_folder })
+        Some(Rival { name: &self.leaves.get(loose.victim)?.name, is_plain })
     }
 
     /// Computes the summary of a fork from those of its two sides.
@@ -125,7 +129,8 @@ impl<T> NameTree<T> {
         Summary {
             len: low.len.saturating_add(high.len),
             size: low.size.saturating_add(high.size),
-            loose: low.loose.join(high.loose),
+            plain: low.plain.join(high.plain),
+            single: low.single.join(high.single),
             largest_prefix: low.largest_prefix.or_larger(high.largest_prefix),
         }
     }
@@ -136,9 +141,14 @@ impl<T> NameTree<T> {
             Node::Fork(fork_id) => self.forks.get(fork_id)?,
             // If another name had the same next segment, their fork would be in between.
             Node::Leaf(leaf_id) => {
-                let Rank { size, age } = self.leaves.get(leaf_id)?.rank;
-                let loose = Group { size, victim: leaf_id, victim_age: age };
-                return Some(Summary { len: 1, size, loose, largest_prefix: Group::default() });
+                let leaf = self.leaves.get(leaf_id)?;
+                let Rank { size, age } = leaf.rank;
+                let group = Group { size, victim: leaf_id, victim_age: age };
+                let summary = Summary { len: 1, size, ..Summary::default() };
+                if leaf.folder_len == parent.position.prefix_len {
+                    return Some(Summary { plain: group, ..summary });
+                }
+                return Some(Summary { single: group, ..summary });
             }
         };
         if fork.position.prefix_len == parent.position.prefix_len {
@@ -147,6 +157,11 @@ impl<T> NameTree<T> {
 
         // These names share a further segment, so they are one group.
         let largest_prefix = Group { size: fork.summary.size, ..fork.summary.largest_group() };
-        Some(Summary { loose: Group::default(), largest_prefix, ..fork.summary })
+        Some(Summary {
+            plain: Group::default(),
+            single: Group::default(),
+            largest_prefix,
+            ..fork.summary
+        })
     }
 }

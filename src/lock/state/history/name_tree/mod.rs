@@ -37,6 +37,8 @@ struct Leaf<T> {
     /// `NO_SLOT` at the root.
     parent: SlotId,
     name: LockName,
+    /// The length of the name up to its last slash.
+    folder_len: u16,
     rank: Rank,
     value: T,
 }
@@ -87,7 +89,9 @@ impl<T> NameTree<T> {
         debug_assert!(self.get(&name).is_none(), "{name} must not be in the tree yet");
         let branch = self.branch(name.as_str());
         let is_high = branch.is_some_and(|(position, _)| position.is_set_in(name.as_str()));
-        let leaf = Node::Leaf(self.leaves.insert(Leaf { parent: NO_SLOT, name, rank, value }));
+        let leaf =
+            Leaf { parent: NO_SLOT, folder_len: folder_len(name.as_str()), name, rank, value };
+        let leaf = Node::Leaf(self.leaves.insert(leaf));
         let Some((position, sibling)) = branch else {
             self.root = Some(leaf);
             return;
@@ -270,6 +274,11 @@ impl Position {
     fn is_set_in(self, name: &str) -> bool {
         byte_at(name, usize::from(self.bit / 8)) & (0x80 >> (self.bit % 8)) != 0
     }
+}
+
+fn folder_len(name: &str) -> u16 {
+    let len = name.rfind('/').map_or(0, |index| index.saturating_add(1));
+    u16::try_from(len).unwrap_or(u16::MAX)
 }
 
 /// Names are padded with zeros. No name contains a zero byte, so any two names differ in some bit.

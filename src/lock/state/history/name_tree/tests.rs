@@ -34,16 +34,33 @@ fn count_under(ranks: &Ranks, prefix: &str) -> usize {
     ranks.keys().filter(|name| name.as_str().starts_with(prefix)).count()
 }
 
-/// Returns the size and the victim of each group under a prefix. The loose names have the key `None`.
-fn groups<'a>(ranks: &'a Ranks, prefix: &str) -> BTreeMap<Option<&'a str>, (u32, &'a LockName)> {
+/// The groups, in the order in which they lose on a tie.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Key<'a> {
+    Plain,
+    Single,
+    Prefix(&'a str),
+}
+
+/// Returns the group of a name, if a prefix of its own needs `count_min` of the existing names.
+fn key<'a>(ranks: &Ranks, name: &'a LockName, prefix: &str, count_min: usize) -> Key<'a> {
+    match next_prefix(name, prefix) {
+        Some(next) if count_under(ranks, next) >= count_min => Key::Prefix(next),
+        Some(_) => Key::Single,
+        None => Key::Plain,
+    }
+}
+
+/// Returns the size and the victim of each group under a prefix.
+fn groups<'a>(ranks: &'a Ranks, prefix: &str) -> BTreeMap<Key<'a>, (u32, &'a LockName)> {
     let mut groups = BTreeMap::new();
     for (name, rank) in ranks.iter().filter(|(name, _)| name.as_str().starts_with(prefix)) {
-        let key = next_prefix(name, prefix).filter(|next| count_under(ranks, next) > 1);
-        let first_victim = || (0, key.map_or(name, |next| victim(ranks, next)));
-        let (size, victim) = groups.entry(key).or_insert_with(first_victim);
+        let key = key(ranks, name, prefix, 2);
+        let candidate = if let Key::Prefix(next) = key { victim(ranks, next) } else { name };
+        let (size, victim) = groups.entry(key).or_insert((0, candidate));
         *size += rank.size;
-        if key.is_none() && rank.age < ranks[*victim].age {
-            *victim = name;
+        if ranks[candidate].age < ranks[*victim].age {
+            *victim = candidate;
         }
     }
     groups
@@ -57,15 +74,14 @@ fn victim<'a>(ranks: &'a Ranks, prefix: &str) -> &'a LockName {
 
 fn rival<'a>(ranks: &'a Ranks, new: &LockName, prefix: &str) -> Option<(&'a LockName, bool)> {
     let groups = groups(ranks, prefix);
-    let next = next_prefix(new, prefix);
-    let key = next.filter(|next| count_under(ranks, next) > 0);
+    let key = key(ranks, new, prefix, 1);
     let (_, (own_size, oldest)) = groups.iter().find(|(other, _)| **other == key)?;
     if ranks.len() < 2 || groups.values().any(|(size, _)| *size > own_size + 1) {
         return None;
     }
     match key {
-        Some(next) => rival(ranks, new, next),
-        None => Some((oldest, next.is_none())),
+        Key::Prefix(next) => rival(ranks, new, next),
+        Key::Plain | Key::Single => Some((oldest, key == Key::Plain)),
     }
 }
 
@@ -91,7 +107,7 @@ proptest! {
             } else {
                 let by_bits = tree.victim_by_bits(&name).unwrap_or(&name);
                 prop_assert_eq!(by_bits, victim_by_bits(&ranks, &name));
-                let found = tree.rival_of(&name).map(|rival| (rival.name, rival.is_in_same_folder));
+                let found = tree.rival_of(&name).map(|rival| (rival.name, rival.is_plain));
                 prop_assert_eq!(found, rival(&ranks, &name, ""));
                 tree.insert(name.clone(), rank, text);
             }

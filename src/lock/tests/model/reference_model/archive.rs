@@ -200,15 +200,26 @@ fn next_prefix(name: &LockName, prefix: &str) -> Option<String> {
     Some(format!("{prefix}{segment}/"))
 }
 
-/// Groups the entries under a prefix by their next segment. Those that share it with no other entry
-/// have the key `None`.
-fn groups<'a>(entries: &[Entry<'a>], prefix: &str) -> BTreeMap<Option<String>, Vec<Entry<'a>>> {
+/// The groups under a prefix, in the order in which they lose on a tie.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    Plain,
+    Single,
+    Prefix(String),
+}
+
+/// Returns the group of a name. Its next segment makes a group if another entry has it too.
+fn group_of(entries: &[Entry<'_>], name: &LockName, prefix: &str) -> Group {
+    let Some(next) = next_prefix(name, prefix) else { return Group::Plain };
+    let shares_it =
+        |other: &Entry<'_>| other.name != name && other.name.as_str().starts_with(&next);
+    if entries.iter().any(shares_it) { Group::Prefix(next) } else { Group::Single }
+}
+
+fn groups<'a>(entries: &[Entry<'a>], prefix: &str) -> BTreeMap<Group, Vec<Entry<'a>>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for entry in entries {
-        let next = next_prefix(entry.name, prefix);
-        let sharing = entries.iter().filter(|other| next_prefix(other.name, prefix) == next);
-        let key = if sharing.count() > 1 { next } else { None };
-        groups.entry(key).or_default().push(*entry);
+        groups.entry(group_of(entries, entry.name, prefix)).or_default().push(*entry);
     }
     groups
 }
@@ -223,8 +234,9 @@ fn oldest<'a>(entries: &[Entry<'a>]) -> Entry<'a> {
 
 /// Chooses the entry to evict: the oldest of the largest group, at every depth.
 fn victim<'a>(entries: &[Entry<'a>], prefix: &str) -> Entry<'a> {
-    let candidates = groups(entries, prefix).into_iter().map(|(next, members)| {
-        (size(&members), next.map_or_else(|| oldest(&members), |next| victim(&members, &next)))
+    let candidates = groups(entries, prefix).into_iter().map(|(group, members)| match group {
+        Group::Prefix(next) => (size(&members), victim(&members, &next)),
+        Group::Plain | Group::Single => (size(&members), oldest(&members)),
     });
     let largest = candidates.min_by_key(|(size, victim)| (Reverse(*size), victim.age));
     largest.expect("there is an entry").1
@@ -233,17 +245,14 @@ fn victim<'a>(entries: &[Entry<'a>], prefix: &str) -> Entry<'a> {
 /// Returns the prefix and the oldest entry of the loose names that a new name would join, if its
 /// group is at most one short of the largest, at every depth.
 fn rival(entries: &[Entry<'_>], new: &LockName, prefix: &str) -> Option<(String, LockName)> {
-    let is_shared =
-        |next: &String| entries.iter().any(|entry| entry.name.as_str().starts_with(next));
-    let next = next_prefix(new, prefix).filter(is_shared);
-    let groups = groups(entries, prefix);
-    let members = groups.get(&next)?;
+    let (group, groups) = (group_of(entries, new, prefix), groups(entries, prefix));
+    let members = groups.get(&group)?;
     if entries.len() < 2 || groups.values().any(|other| size(other) > size(members) + 1) {
         return None;
     }
-    match next {
-        Some(next) => rival(members, new, &next),
-        None => Some((prefix.to_owned(), oldest(members).name.clone())),
+    match group {
+        Group::Prefix(next) => rival(members, new, &next),
+        Group::Plain | Group::Single => Some((prefix.to_owned(), oldest(members).name.clone())),
     }
 }
 
