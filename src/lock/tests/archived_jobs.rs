@@ -93,9 +93,9 @@ fn uuid(number: usize) -> String {
     format!("{:036x}", (number as u128).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
 }
 
-/// Uses ten prefixes and no prefix in turn.
-fn eleven_floods(number: usize) -> String {
-    match number % 11 {
+/// Uses several floods in turn, of which the first has no prefix.
+fn floods<const COUNT: usize>(number: usize) -> String {
+    match number % COUNT {
         0 => format!("order-{}", uuid(number)),
         1 => format!("f1/{}/x", uuid(number)),
         prefix => format!("f{prefix}/{}", uuid(number)),
@@ -129,9 +129,16 @@ fn assert_jobs_survive(job: Naming, flood: Naming, flood_metadata: &Metadata) {
 
 #[test]
 #[ignore = "slow: fills an archive of the real size"]
-fn jobs_under_one_prefix_survive_eleven_floods() {
+fn jobs_of_thirty_teams_survive_eleven_floods() {
+    let job = |number| format!("team-{}/job-{number}", number % TEAMS);
+    assert_jobs_survive(job, floods::<11>, &Metadata::default());
+}
+
+#[test]
+#[ignore = "slow: fills an archive of the real size"]
+fn jobs_under_one_prefix_survive_eight_floods() {
     let job = |number| format!("teams/team-{}/job-{number}", number % TEAMS);
-    assert_jobs_survive(job, eleven_floods, &Metadata::default());
+    assert_jobs_survive(job, floods::<8>, &Metadata::default());
 }
 
 #[test]

@@ -128,9 +128,9 @@ pub const HISTORY_MAX: usize = 65_536;
 /// Bytes of the grants in the history ring, since level 8. This suffices for [`HISTORY_MAX`] grants
 /// with about 400 bytes of text each.
 pub const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of the last runs in the history archive, since level 9. This suffices for about 130,000
-/// locks with short names and no metadata.
-pub const ARCHIVED_BYTES_MAX: usize = 48 * 1024 * 1024;
+/// Bytes of the last runs in the history archive, since level 9. This suffices for about 120,000
+/// locks with short names and no metadata. With their indexes, they need about 60 MiB of memory.
+pub const ARCHIVED_BYTES_MAX: usize = 42 * 1024 * 1024;
 /// Archived locks that have more grants than their last runs. Below level 9, all archived locks.
 pub const DETAILED_LOCKS_MAX: usize = 1_024;
 /// Archived grants per lock. They are stored in one row.
@@ -309,7 +309,7 @@ mod tests {
             records_max: 10_000,
             history_max: 65_536,
             history_bytes_max: 33_554_432,
-            archived_bytes_max: 50_331_648,
+            archived_bytes_max: 44_040_192,
             detailed_locks_max: 1_024,
             archived_per_lock_max: 16,
             deadlock_search_max: 10_000,

@@ -18,7 +18,7 @@ use crate::net::http::{json_response, rfc3339};
 
 /// The notes state the limits of the history, because older grants may be missing.
 const NOTE: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across all locks, \
-                    plus the last run and the last success of about 130,000 locks, and up to 16 \
+                    plus the last run and the last success of about 120,000 locks, and up to 16 \
                     older grants of each of 1,024 locks";
 const NOTE_BELOW_LEVEL_9: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across \
                                   all locks, plus up to 16 older grants of each of 1,024 locks";
