@@ -30,8 +30,6 @@ WORKLOADS = {
     "own connections": "dedicated 1 64 200 70000",
     "own connections, at a follower": "dedicated 2 64 200 70000",
     "multi-lock form, at a follower": "multi-lock 2 64 200 70000",
-    # A renewal is counted in place of a pair.
-    "renewals": "renewals 1 64 200 70000",
 }
 
 # Unoptimized code runs about five times as many instructions, so it gets one short workload.

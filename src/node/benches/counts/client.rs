@@ -1,4 +1,4 @@
-//! The tasks that acquire, release and renew locks with the Rust client.
+//! The tasks that acquire and release locks with the Rust client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use crate::participant::{Participant, Turn};
 const TTL: TtlMs = TtlMs::Ms(60_000);
 const WAIT_MS: Option<u64> = Some(60_000);
 
-/// Which requests the tasks send, and on which connections.
+/// How the tasks send their acquires.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     /// All tasks share one client, and so one multiplexed connection.
@@ -21,9 +21,6 @@ pub(crate) enum Form {
     Dedicated,
     /// Like `Dedicated`, but with the request for multiple locks, which names one lock.
     MultiLock,
-    /// Like `Dedicated`, but each task acquires its lock once and then renews it. A renewal is counted
-    /// in place of a pair.
-    Renewals,
 }
 
 impl Form {
@@ -32,7 +29,6 @@ impl Form {
             "shared" => Some(Self::Shared),
             "dedicated" => Some(Self::Dedicated),
             "multi-lock" => Some(Self::MultiLock),
-            "renewals" => Some(Self::Renewals),
             _ => None,
         }
     }
@@ -76,18 +72,9 @@ async fn repeat_pairs(client: Client, form: Form, task: usize, pairs: Arc<Atomic
         let lease_id = match form {
             Form::Shared | Form::Dedicated => acquire(&client, &name, &owner).await,
             Form::MultiLock => acquire_as_list(&client, &name, &owner).await,
-            Form::Renewals => return repeat_renewals(&client, &name, &owner, &pairs).await,
         };
         assert!(client.release(&lease_id).await.expect("the request is answered").released);
         pairs.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-async fn repeat_renewals(client: &Client, name: &str, owner: &str, renewals: &AtomicUsize) {
-    let lease_id = acquire(client, name, owner).await;
-    loop {
-        client.renew(&lease_id).await.expect("the lease is renewed");
-        renewals.fetch_add(1, Ordering::Relaxed);
     }
 }
 
