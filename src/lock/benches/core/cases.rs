@@ -42,7 +42,6 @@ pub(crate) const NAMES: &[(&str, u64)] = &[
     ("release beside 1,000 locks", COMMANDS),
     ("hand a lock over, 5,000 wait", COMMANDS / 2),
     ("expire a lease", 1_024),
-    ("use a name once, with a full history", COMMANDS),
     ("encode an acquire", COMMANDS),
     ("decode an acquire", COMMANDS),
     ("encode a lock's rows from the image", IMAGE),
@@ -51,6 +50,7 @@ pub(crate) const NAMES: &[(&str, u64)] = &[
     ("renew a lease beside 1,000,000 locks", COMMANDS),
     ("release beside 1,000,000 locks", COMMANDS),
     ("renew a session beside 1,000,000 sessions", COMMANDS),
+    ("use a name once, with a full history", COMMANDS),
 ];
 
 /// Runs all cases in the order of [`NAMES`].
@@ -64,7 +64,6 @@ pub(crate) fn all(mut measure: impl FnMut(Case<'_>)) {
     apply_cases(&mut machine, &mut run);
     queue_case(&mut run);
     expiry_case(&mut run);
-    new_names_case(&mut run);
     codec_cases(&mut run);
     image_cases(&mut run);
     machine = holding(MANY);
@@ -76,6 +75,8 @@ pub(crate) fn all(mut measure: impl FnMut(Case<'_>)) {
         .map(|n| Command::from(Operation::RenewSession { session_id: session_id(n) }));
     let renewals = entries(renewals, COMMANDS_PER_ENTRY);
     run(&mut || apply_all(&mut machine, &renewals));
+    // This case fragments the heap, which would add instructions to the allocations of later ones.
+    new_names_case(&mut run);
     assert!(names.next().is_none(), "each name has a case");
 }
 
