@@ -33,7 +33,7 @@ pub(crate) struct ScheduleArgs {
     /// [default: now]
     #[arg(long, value_name = "TIME", conflicts_with_all = ["every", "until_lifted"])]
     from: Option<String>,
-    /// End time, such as "mon 08:00", or in the form "YYYY-MM-DD HH:MM"
+    /// End time, such as "mon 08:00", or in the form YYYY-MM-DD HH:MM
     #[arg(long, value_name = "TIME", group = "end")]
     until: Option<String>,
     /// Weekly schedule, such as "fri 17:00 to mon 08:00" or "mon-fri 18:00 to 07:00"
