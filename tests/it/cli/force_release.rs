@@ -79,5 +79,5 @@ fn force_release_with_wrong_token_names_cause_and_current_token() {
     let text =
         shell.run_expecting(0, "oarlock force-release revoke/typo --reason x --token 999999999");
     assert_contains(&text, "because none has the fencing token 999999999");
-    assert_contains(&text, &format!("(token {token})"));
+    assert_contains(&text, &format!("(token {token},"));
 }
