@@ -15,7 +15,7 @@
 
 use super::PastGrant;
 use super::archived_lock::{ArchiveRow, ArchivedLock};
-use super::name_tree::{NameTree, Rank};
+use super::name_tree::{NameTree, Rank, ends_segment};
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::row_key::RowKey;
 use crate::types::ids::{LockName, Token};
@@ -290,7 +290,8 @@ impl Archive {
     }
 }
 
-/// Returns the text before the first slash, or `None` if the name has no slash.
+/// Returns the text up to the first slash, or `None` if the name has no slash.
 fn first_segment(name: &LockName) -> Option<&str> {
-    name.as_str().split_once('/').map(|(segment, _)| segment)
+    let len = name.as_str().bytes().position(ends_segment)?;
+    name.as_str().get(..=len)
 }

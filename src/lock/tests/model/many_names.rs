@@ -20,7 +20,7 @@ use crate::seeds::selected_seeds;
 const SCRIPTS: u64 = 40;
 const RUNS_PER_SCRIPT: u32 = 150;
 
-/// Runs jobs under random names. The script starts at level 8, and is upgraded on the way.
+/// Runs jobs and freezes under random names. The script starts at level 8, and is upgraded on the way.
 fn generate(seed: u64) -> Script {
     let mut random =
         TestRng::from_seed(RngAlgorithm::ChaCha, [seed.to_le_bytes(); 4].as_flattened());
@@ -44,9 +44,13 @@ fn generate(seed: u64) -> Script {
         let end = if below(3) == 0 { "fail" } else { "release" };
         // The wall clock of a script runs a thousand times faster than its lease time.
         now_ms += below(8);
-        for command in
-            [format!("acquire {} id={id}{metadata}", name.join("/")), format!("{end} {id}")]
-        {
+        let name = name.join("/");
+        let commands = if below(8) == 0 {
+            [format!("as freeze:{name}:{id}"), format!("release {id}")]
+        } else {
+            [format!("acquire {name} id={id}{metadata}"), format!("{end} {id}")]
+        };
+        for command in commands {
             let line = format!("{now_ms} {command}");
             let (at, command) = parse::command(&line);
             let level = if id < upgrade_at { 8 } else { LEVEL };
@@ -70,12 +74,11 @@ fn archive_of_nested_names_matches_reference_model() {
             apply_with_replica(&mut machine, &mut replica, &limits, step);
             model.apply(step.level, step.entry().wall_ms, step.at, &step.command);
             reached.extend(model.reached_rules().iter().copied());
-            assert_eq!(
-                all_grants(&machine),
-                model.all_grants(),
-                "seed {seed}, after @{}",
-                step.line
-            );
+
+            // The search returns a freeze only after it has ended.
+            let mut expected = model.all_grants();
+            expected.retain(|grant| grant.name.frozen().is_none() || grant.end.is_some());
+            assert_eq!(all_grants(&machine), expected, "seed {seed}, after @{}", step.line);
         }
     }
 

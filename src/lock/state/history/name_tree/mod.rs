@@ -16,7 +16,7 @@ mod tests;
 pub(super) use self::by_segments::Rank;
 use self::by_segments::Summary;
 use crate::collections::slab::{NO_SLOT, Slab, SlotId};
-use crate::types::ids::LockName;
+use crate::types::ids::{LockName, OF_FREEZE};
 
 /// A map from lock names to values, each with a [`Rank`].
 #[derive(Debug, Clone)]
@@ -262,7 +262,7 @@ impl Position {
             return None;
         }
 
-        let last_slash = one.bytes().take(equal_len).rposition(|byte| byte == b'/');
+        let last_slash = one.bytes().take(equal_len).rposition(ends_segment);
         let prefix_len = last_slash.map_or(0, |index| index.saturating_add(1));
         let equal_bits = u16::try_from(difference.leading_zeros()).ok()?;
         Some(Self {
@@ -276,8 +276,14 @@ impl Position {
     }
 }
 
+/// Whether a byte of a name counts as a slash. The marker of a freeze does, so that all freezes
+/// have a common prefix. Users cannot give them one.
+pub(super) fn ends_segment(byte: u8) -> bool {
+    matches!(char::from(byte), '/' | OF_FREEZE)
+}
+
 fn folder_len(name: &str) -> u16 {
-    let len = name.rfind('/').map_or(0, |index| index.saturating_add(1));
+    let len = name.bytes().rposition(ends_segment).map_or(0, |index| index.saturating_add(1));
     u16::try_from(len).unwrap_or(u16::MAX)
 }
 

@@ -194,8 +194,12 @@ fn has_succeeded(grant: &PastGrant) -> bool {
     !has_failed && (is_released || end.end_reason == EndReason::SessionClosed)
 }
 
-/// Returns `prefix` with the next segment of the name, if a slash follows that segment.
+/// Returns `prefix` with the next segment of the name, if a slash follows that segment. The marker
+/// of a freeze is a prefix too.
 fn next_prefix(name: &LockName, prefix: &str) -> Option<String> {
+    if prefix.is_empty() && name.frozen().is_some() {
+        return Some("\u{1}".to_owned());
+    }
     let (segment, _) = name.as_str().strip_prefix(prefix)?.split_once('/')?;
     Some(format!("{prefix}{segment}/"))
 }
