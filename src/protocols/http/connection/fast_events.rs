@@ -8,7 +8,7 @@
 use std::io::{self, Write as _};
 use std::pin::pin;
 
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;
 use futures_util::{FutureExt as _, StreamExt as _};
 use oarlock_observe::stopwatch::Stopwatch;
@@ -68,7 +68,10 @@ impl FastPath<'_> {
             let next = if let Some(next) = events.next().now_or_never() {
                 next
             } else {
-                send(self.stream, output).await?;
+                if let Err(error) = send(self.stream, output).await {
+                    self.finish_without_reader(events).await;
+                    return Err(error);
+                }
                 output.clear();
                 let Some(next) = self.while_connected(pin!(events.next())).await else {
                     return Ok(false);
@@ -78,6 +81,14 @@ impl FastPath<'_> {
 
             let Some(event) = next else { return Ok(true) };
             write_chunk(&event.map_err(io::Error::other)?, output);
+        }
+    }
+
+    /// Lets the acquire of a client that has disconnected clean up: it releases a grant that nobody
+    /// will receive, or reports that its waiter has closed. Dropping it would skip both.
+    async fn finish_without_reader(&mut self, events: BodyDataStream) {
+        if self.app.client.is_eof() {
+            self.while_connected(pin!(events.count())).await;
         }
     }
 }

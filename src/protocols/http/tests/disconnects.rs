@@ -206,10 +206,10 @@ async fn waiter_that_closes_its_connection_leaves_queue_before_its_grace_ends() 
     }
 }
 
-/// Fails at the end of its input, like a socket whose keep-alive probes get no response.
-struct TimesOutAtEnd(DuplexStream);
+/// Fails at the end of its input, like a socket that is reset, or whose keep-alive probes get no response.
+struct FailsAtEnd(DuplexStream, io::ErrorKind);
 
-impl AsyncRead for TimesOutAtEnd {
+impl AsyncRead for FailsAtEnd {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -218,7 +218,7 @@ impl AsyncRead for TimesOutAtEnd {
         let capacity = buffer.remaining();
         ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
         let has_ended = buffer.remaining() == capacity;
-        Poll::Ready(if has_ended { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) })
+        Poll::Ready(if has_ended { Err(self.1.into()) } else { Ok(()) })
     }
 }
 
@@ -233,7 +233,8 @@ async fn waiter_keeps_its_grace_when_its_connection_times_out() {
         let waiters = || node.service.node_state().totals.leases_waiting;
         node.acquire("/v1/locks/a").await;
         let (mut client, server) = duplex(1 << 16);
-        node.serve(Box::new(tokio::io::join(TimesOutAtEnd(server), tokio::io::sink())));
+        let input = FailsAtEnd(server, io::ErrorKind::TimedOut);
+        node.serve(Box::new(tokio::io::join(input, tokio::io::sink())));
         client.write_all(request.as_bytes()).await.expect("the write succeeds");
         sleep(Duration::from_millis(1_500)).await;
 
@@ -242,6 +243,35 @@ async fn waiter_keeps_its_grace_when_its_connection_times_out() {
         assert_eq!(waiters(), 1, "{request}");
         sleep(Duration::from_secs(3)).await;
         assert_eq!(waiters(), 0, "{request}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reset_during_slow_commit_leaves_no_lease_behind() {
+    let wait = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":20000}"#;
+    let acquire = post("/v1/locks/a", wait);
+    let with_events = acquire.replacen("host: x", "host: x\r\naccept: text/event-stream", 1);
+
+    for request in [acquire, with_events] {
+        for is_busy in [false, true] {
+            let node = Node::new();
+            if is_busy {
+                node.acquire("/v1/locks/a").await;
+            }
+            node.solo.delay_commits(Duration::from_millis(150));
+            let (mut sender, input) = duplex(1 << 16);
+            let (receiver, output) = duplex(1 << 16);
+            let input = FailsAtEnd(input, io::ErrorKind::ConnectionReset);
+            node.serve(Box::new(tokio::io::join(input, output)));
+            sender.write_all(request.as_bytes()).await.expect("the write succeeds");
+            sleep(Duration::from_millis(15)).await;
+
+            drop((sender, receiver));
+            sleep(Duration::from_secs(5)).await;
+            let totals = node.service.node_state().totals;
+            let leases = (totals.leases_held, totals.leases_waiting);
+            assert_eq!(leases, (is_busy.into(), 0), "{request}");
+        }
     }
 }
 
