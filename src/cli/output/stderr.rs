@@ -11,6 +11,8 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::signal::{SIGTTOU, SigSet};
+
 /// Capacity of the queue. Further lines are dropped.
 const QUEUE_CAPACITY: usize = 1024;
 /// Maximum time that a caller waits for its line to be written. The write usually completes sooner,
@@ -38,6 +40,10 @@ fn start_writer() -> Option<SyncSender<LogLine>> {
 }
 
 fn write_lines(queue: &Receiver<LogLine>) {
+    // After `stty tostop`, a write from the terminal's background would suspend the whole process.
+    // `oarlock run` is in the background while its command has the terminal.
+    let _ = SigSet::from(SIGTTOU).thread_block();
+
     for LogLine { text, written } in queue {
         let _ = io::stderr().write_all(&text);
         IS_STUCK.store(false, Relaxed);

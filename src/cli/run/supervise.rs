@@ -123,12 +123,13 @@ impl<'a> Supervisor<'a> {
                 event = self.executor.next_event(&mut self.setup.children, wake_at) => {
                     self.on_process_event(event).await;
                 }
-                signal = self.setup.signals.next() => self.on_own_signal(signal).await,
                 Some(trust) = renewals.next(), if self.args.on_lost == OnLost::End => {
                     if let Some(deadlines) = deadlines(trust, self.stop_before) {
                         self.dispatch(Event::Renewed(deadlines)).await;
                     }
                 }
+                // Signals can arrive faster than they are handled, so they come after the renewals.
+                signal = self.setup.signals.next() => self.on_own_signal(signal).await,
                 Some(wanted) = waiters.next(), if !is_loss_reported => {
                     let own_build = self.args.options.build;
                     if self.args.give_way.report_waiter(&wanted, own_build, &lock_names(lock)) {

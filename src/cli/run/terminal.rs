@@ -12,6 +12,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -52,8 +53,7 @@ impl Placement {
     pub(super) fn choose(command: &[OsString], has_terminal: bool, may_share_group: bool) -> Self {
         // A separate group must not take the terminal from the other processes of the job: from a
         // caller such as `make -j`, which then leads the job, or from a pager in the pipeline.
-        let output_type = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
-        let is_piped = matches!(output_type, Ok(FileType::Fifo | FileType::Socket));
+        let is_piped = is_pipe(io::stdout()) || is_pipe(io::stderr());
         let may_take_terminal = has_terminal && getpgrp() == getpid() && !is_piped;
 
         // `timeout` makes itself a group leader. It keeps the terminal only as the first process of
@@ -71,6 +71,12 @@ impl Placement {
             Self::Background
         }
     }
+}
+
+/// Some shells connect a pipeline with sockets.
+fn is_pipe(stream: impl AsFd) -> bool {
+    let file_type = fstat(stream).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    matches!(file_type, Ok(FileType::Fifo | FileType::Socket))
 }
 
 /// The process group of a command that has started.

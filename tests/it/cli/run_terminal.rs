@@ -513,6 +513,54 @@ fn failure_after_prompt_keeps_lock_despite_signal_to_group() {
 }
 
 #[test]
+fn separate_group_leaves_terminal_to_reader_of_either_output() {
+    let cluster = Cluster::shared();
+    let mut terminal = Terminal::with_shell(&cluster);
+    let run = "$OARLOCK run terminal/piped --on-failure keep --";
+    for (stream, redirection) in [(1, ""), (2, "2>&1 > /dev/null")] {
+        // `ps` marks a process of the foreground group with a plus sign.
+        let script = format!("echo got:[$(ps -o stat= -p $$ | tr -dc +)] >&{stream}");
+        terminal.press(&format!("{run} sh -c '{script}' {redirection} | cat\n"));
+        terminal.expect("got:[]");
+        terminal.expect("<0> ");
+    }
+}
+
+#[test]
+fn message_does_not_suspend_run_while_command_has_terminal() {
+    let cluster = Cluster::shared();
+    let mut terminal = Terminal::with_shell(&cluster);
+    terminal.press("stty tostop\n");
+    terminal.expect("<0> ");
+    let wrapper = "$OARLOCK run terminal/tostop --on-failure keep --";
+    terminal.start_job(wrapper, "echo $$ > pid; read a");
+    terminal.pid("pid");
+
+    let _waiter = Terminal::open(&cluster, "$OARLOCK run terminal/tostop --wait 10m -- true");
+    terminal.expect("is requested by");
+    terminal.press("done\n");
+    terminal.expect("<0> ");
+}
+
+#[test]
+fn stream_of_reload_signals_does_not_stop_command() {
+    let cluster = Cluster::shared();
+    with_growing_time(Duration::from_secs(3), |ttl| {
+        let ttl_s = ttl.as_secs();
+        let lock = format!("terminal/reloads-{ttl_s}");
+        let script = format!(
+            "trap '' HUP; echo $$ > pid; end=$(($(date +%s) + {ttl_s}))\n\
+             while [ $(date +%s) -le $end ]; do kill -HUP $(cat job); sleep 0.05; done"
+        );
+        let mut terminal = Terminal::with_shell(&cluster);
+        terminal.start_job(&format!("$OARLOCK run {lock} --ttl {ttl_s}s --"), &script);
+        terminal.pid("pid");
+        let result = result_of(&cluster, &lock);
+        if result == "success" { Ok(()) } else { Err(format!("the result is {result}")) }
+    });
+}
+
+#[test]
 fn timeout_as_command_works_as_at_prompt() {
     // Under `flock`, `timeout` loses the terminal. `env` stands for no wrapper at all.
     compare_with(
