@@ -380,7 +380,7 @@ class Locks(Page):
         # The summary counts under the prefix, whatever the search finds, and links to the filter.
         self.open("#prefix=night/&find=night/a")
         lists("a")
-        self.shows("#numbers", r"\b1 failed job$")
+        self.shows("#numbers", r"\b1 failed or expired$")
         self.shows("#cluster summary", ".")
         self.browser.click("#numbers .failed a")
         lists("b")

@@ -27,7 +27,7 @@ export async function readFailedCount(signal) {
 }
 
 function failedFigure(count) {
-  const label = [make('b', '', number(count)), count === 1 ? ' failed job' : ' failed jobs'];
+  const label = [make('b', '', number(count)), ' failed or expired'];
   return make('li', 'failed', link(address({ state: 'failed', find: '' }), '', label));
 }
 
