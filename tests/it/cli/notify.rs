@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cli::run::oarlock_run;
@@ -250,6 +251,26 @@ fn standby_delivers_notification_after_active_instance_loses_lock() {
     first.wait_for_log("lost the lock chat");
     first.wait_for_log("on standby, waiting for chat");
     assert_eq!(webhook.accepted_lines().len(), 1);
+}
+
+#[test]
+fn instance_resumes_at_its_own_position_if_lock_and_cursor_are_gone() {
+    let cluster = Cluster::single();
+    let webhook = Webhook::start(&[Fault::Hang]);
+    let instance = Instance::start(&cluster, &webhook, "notify", &["--lock", "chat"]);
+    instance.wait_for_log("and posts the notifications");
+    oarlock(&cluster, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
+    eventually("the webhook hangs", || (!webhook.messages().is_empty()).then_some(()));
+
+    // The pause keeps the instance from acquiring its lock again before the cursor is deleted.
+    let pid = Pid::from_child(&instance.child);
+    kill_process(pid, Signal::STOP).expect("the signal is sent");
+    oarlock(&cluster, &["force-release", "chat", "--all", "--reason", "test"]);
+    assert_eq!(cluster.retry_request("DELETE", "/v1/values/chat", "").status, 200);
+    kill_process(pid, Signal::CONT).expect("the signal is sent");
+
+    instance.wait_for_log("lost the lock chat");
+    webhook.wait_for_line("migration");
 }
 
 #[test]

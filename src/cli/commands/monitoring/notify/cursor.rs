@@ -32,11 +32,13 @@ pub(super) struct CursorLock<'a> {
     is_custom: bool,
     /// The progress that this instance has made while posting without the lock.
     unsaved: Cell<CursorRecord>,
+    /// The latest progress of this instance, with or without the lock.
+    latest: Cell<CursorRecord>,
 }
 
 impl<'a> CursorLock<'a> {
     pub(super) fn new(client: &'a Client, name: &'a str, is_custom: bool) -> Self {
-        Self { client, name, is_custom, unsaved: Cell::default() }
+        Self { client, name, is_custom, unsaved: Cell::default(), latest: Cell::default() }
     }
 }
 
@@ -69,6 +71,7 @@ impl<'a> Cursor<'a> {
         // The stored cursor now includes the progress that was made without the lock.
         lock.unsaved.set(CursorRecord::default());
         record.revision.get_or_insert(written.revision);
+        lock.latest.set(record);
         Ok(Self { lock, lease_id: Some(lease_id), record })
     }
 
@@ -82,6 +85,7 @@ impl<'a> Cursor<'a> {
 
         // Keep the start, so that a retry does not begin later and skip the events in between.
         lock.unsaved.set(record);
+        lock.latest.set(record);
         Ok(Self { lock, lease_id: None, record })
     }
 
@@ -93,6 +97,7 @@ impl<'a> Cursor<'a> {
     ) -> Result<(), CliError> {
         self.record.revision = revision.or(self.record.revision);
         self.record.scanned_at_ms = scanned_at_ms.or(self.record.scanned_at_ms);
+        self.lock.latest.set(self.record);
 
         // The cursor is stored as the value of the notifier's lock, which only the holder can
         // write. Without the lock, the progress stays in memory.
@@ -119,8 +124,10 @@ async fn read_progress(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> 
     let unsaved = lock.unsaved.get();
     let value = match lock.client.value(name).await {
         Ok(value) => value,
-        // No instance has saved a cursor yet.
-        Err(ClientError::Refused(problem)) if problem.kind == "no-value" => return Ok(unsaved),
+        // No instance has saved a cursor yet, or it was deleted, perhaps with the whole cluster.
+        Err(ClientError::Refused(problem)) if problem.kind == "no-value" => {
+            return Ok(lock.latest.get());
+        }
         Err(error) => return Err(error.into()),
     };
 
