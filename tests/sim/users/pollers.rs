@@ -245,8 +245,13 @@ impl Poller {
         let sent_at = self.env.now.ms();
         let Some(conditions) = self.env.ordinary else { return };
         sleep_ms(2 * conditions.step_ms_max()).await;
-        if conditions.may_meet_stall(sent_at) {
-            // Connecting has taken until a stall, which may have stopped the release.
+
+        // Connecting may have taken until a stall, which can stop the release. After a reset, a
+        // release by value ends only a grant that its node has already applied.
+        let may_precede_grant = resets
+            && self.recipe == Recipe::Spring
+            && self.env.oracle().may_be_unapplied(hold, sent_at, conditions);
+        if conditions.may_meet_stall(sent_at) || may_precede_grant {
             self.env.oracle().allow_leftover(self.recipe.lock(), &self.name);
         } else {
             self.env.oracle().check_unread_release(hold, sent_at, conditions);

@@ -86,6 +86,11 @@ impl UserOracle {
         }
     }
 
+    /// Whether a follower may not have applied the start of a hold at this time.
+    pub(crate) fn may_be_unapplied(&self, id: HoldId, at: u64, conditions: Conditions) -> bool {
+        at < self.holds[id].started_at + conditions.step_ms_max()
+    }
+
     /// Checks that a release has had its effect, although its client has not waited for the reply.
     pub(crate) fn check_unread_release(&self, id: HoldId, sent_at: u64, conditions: Conditions) {
         let hold = &self.holds[id];
