@@ -288,6 +288,13 @@ impl Recipe {
     }
 }
 
+/// Whether the request writes a key that other clients change with `MULTI`. A transaction holds the
+/// key's latch until it has committed, so even a plain write can take further steps.
+pub(super) fn may_wait_for_latch(request: &Request) -> bool {
+    let Request::Redis(commands) = request else { return false };
+    !request.is_plain_read() && commands[0].contains(&Recipe::Pipeline.lock())
+}
+
 /// Whether the request is one of the standard scripts that a node replaces with a plain write, and its
 /// comparison has succeeded. Otherwise the node also runs the script.
 pub(super) fn is_successful_compare_script(request: &Request, response: &Response) -> bool {

@@ -112,7 +112,7 @@ impl Request {
         }
     }
 
-    /// Whether a node serves it with one read or one commit, whatever other clients do.
+    /// Whether a node serves it with one read or one commit, unless it waits for a latch.
     pub(super) fn is_plain(&self) -> bool {
         const PLAIN: [&str; 3] = ["GET", "SET", "DEL"];
         match self {

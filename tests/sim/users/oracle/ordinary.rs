@@ -9,7 +9,9 @@ use super::UserOracle;
 use super::holds::HoldId;
 use crate::faults::ordinary::{Conditions, SETTLED_AT_MS};
 use crate::trace::lock;
-use crate::users::recipes::{is_lockgate_failure, is_successful_compare_script};
+use crate::users::recipes::{
+    is_lockgate_failure, is_successful_compare_script, may_wait_for_latch,
+};
 use crate::users::wire::{Request, Response};
 
 /// The most reads and commits in a row that any request needs. Terraform's write has that many.
@@ -45,7 +47,8 @@ impl UserOracle {
         }
 
         let shown = format_args!("{request:?}");
-        if !request.is_plain() && !is_successful_compare_script(request, response) {
+        let is_one_step = request.is_plain() || is_successful_compare_script(request, response);
+        if !is_one_step || may_wait_for_latch(request) {
             self.check_duration(sent_at, STEPS_MAX.max(request.commands()), &shown);
             return;
         }
