@@ -15,6 +15,7 @@
 
 use super::PastGrant;
 use super::archived_lock::{ArchiveRow, ArchivedLock};
+use super::name_filter::NameFilter;
 use super::name_tree::{NameTree, Rank, ends_segment};
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::row_key::RowKey;
@@ -29,6 +30,8 @@ const BURST_MS: u64 = 60_000;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Archive {
     locks: NameTree<ArchivedLock>,
+    /// The names in `locks`.
+    filter: NameFilter,
     /// The locks that have details.
     detailed: NameTree<()>,
     /// The sum of [`ArchivedLock::bytes`].
@@ -63,7 +66,7 @@ impl Archive {
     }
 
     pub(super) fn count_entering_ring(&mut self, grant: &PastGrant) {
-        if let Some(lock) = self.locks.get_mut(&grant.name) {
+        if let Some(lock) = self.get_mut(&grant.name) {
             lock.count_entering_ring(grant);
         }
     }
@@ -79,7 +82,7 @@ impl Archive {
             return self.take_below_level_9(grant, context, dirty);
         }
 
-        if let Some(lock) = self.locks.get_mut(&grant.name) {
+        if let Some(lock) = self.get_mut(&grant.name) {
             let is_success = grant.is_success();
             lock.count_leaving_ring(&grant, is_success);
             self.add_grant(grant, is_success, context, dirty);
@@ -107,7 +110,7 @@ impl Archive {
         if is_full
             && let Some(rival) = self.locks.rival_of(&grant.name)
             && rival.is_plain
-            && self.is_burst(&grant, rival.name, context)
+            && is_burst(&grant, rival.value.grants(), context)
         {
             return;
         }
@@ -157,23 +160,11 @@ impl Archive {
         if is_full
             && !lock.has_details()
             && let Some(rival) = self.detailed.rival_of(&grant.name)
-            && self.is_burst(grant, rival.name, context)
+            && is_burst(grant, self.of(rival.name), context)
         {
             return 1;
         }
         limits.archived_per_lock_max
-    }
-
-    /// Whether the rival of a grant is about as recent, and their first segment is still in use.
-    fn is_burst(&self, grant: &PastGrant, rival: &LockName, context: ArchiveContext<'_>) -> bool {
-        let Some(rival_end) = self.of(rival).last().and_then(|last| last.end.as_ref()) else {
-            return false;
-        };
-        let is_recent = grant
-            .end
-            .as_ref()
-            .is_some_and(|end| end.wall_ms.abs_diff(rival_end.wall_ms) < BURST_MS);
-        is_recent && first_segment(&grant.name) == first_segment(context.entering)
     }
 
     /// Keeps the last few grants of `detailed_locks_max` locks, whether they have succeeded or not.
@@ -185,7 +176,7 @@ impl Archive {
     ) {
         let ArchiveContext { token_last, rules, limits, .. } = context;
         let name = grant.name.clone();
-        let Some(lock) = self.locks.get_mut(&name) else {
+        let Some(lock) = self.get_mut(&name) else {
             if self.locks.len() >= limits.detailed_locks_max {
                 let Some(victim) = self.locks.victim_by_bits(&name).cloned() else { return };
                 self.evict(victim, dirty);
@@ -208,7 +199,16 @@ impl Archive {
         }
     }
 
+    /// Finds a lock that may well be missing.
+    fn get_mut(&mut self, name: &LockName) -> Option<&mut ArchivedLock> {
+        if !self.filter.may_contain(name) {
+            return None;
+        }
+        self.locks.get_mut(name)
+    }
+
     fn insert(&mut self, name: LockName, lock: ArchivedLock) {
+        self.filter.insert(&name);
         self.bytes = self.bytes.saturating_add(lock.bytes());
         if lock.has_details() {
             self.detailed.insert(name.clone(), Rank { size: 1, ..lock.rank() }, ());
@@ -242,6 +242,7 @@ impl Archive {
 
     fn evict(&mut self, name: LockName, dirty: &mut DirtyRows) {
         let Some(lock) = self.locks.remove(&name) else { return };
+        self.filter.remove(&name);
         self.bytes = self.bytes.saturating_sub(lock.bytes());
         if lock.has_details() {
             self.detailed.remove(&name);
@@ -284,10 +285,21 @@ impl Archive {
             if rules.archives_last_runs() { self.detailed.len() } else { self.locks.len() };
         limited_len <= limits.detailed_locks_max
             && locks().all(|(name, lock)| {
-                lock.grants().len() <= limits.archived_per_lock_max.max(2)
+                self.filter.may_contain(name)
+                    && lock.grants().len() <= limits.archived_per_lock_max.max(2)
                     && lock.grants().iter().all(|grant| grant.name == *name)
             })
     }
+}
+
+/// Whether the last grant of a rival is about as recent as `grant`, whose first segment is still in use.
+fn is_burst(grant: &PastGrant, rival_grants: &[PastGrant], context: ArchiveContext<'_>) -> bool {
+    let Some(rival_end) = rival_grants.last().and_then(|last| last.end.as_ref()) else {
+        return false;
+    };
+    let is_recent =
+        grant.end.as_ref().is_some_and(|end| end.wall_ms.abs_diff(rival_end.wall_ms) < BURST_MS);
+    is_recent && first_segment(&grant.name) == first_segment(context.entering)
 }
 
 /// Returns the text up to the first slash, or `None` if the name has no slash.

@@ -17,6 +17,7 @@ mod archive;
 mod archive_cursor;
 mod archived_lock;
 mod bloom;
+mod name_filter;
 mod name_tree;
 mod run_result;
 

@@ -19,7 +19,7 @@
 
 use core::cmp::Reverse;
 
-use super::{Fork, NameTree, Node, folder_len};
+use super::{Fork, NameTree, Node, Position, folder_len};
 use crate::collections::slab::SlotId;
 use crate::types::ids::{LockName, Token};
 
@@ -79,8 +79,9 @@ impl Summary {
 }
 
 /// The loose name that a new name would displace from its own group.
-pub(in crate::state::history) struct Rival<'a> {
+pub(in crate::state::history) struct Rival<'a, T> {
     pub(in crate::state::history) name: &'a LockName,
+    pub(in crate::state::history) value: &'a T,
     /// Whether that is the group of names without a further slash.
     pub(in crate::state::history) is_plain: bool,
 }
@@ -88,18 +89,36 @@ pub(in crate::state::history) struct Rival<'a> {
 impl<T> NameTree<T> {
     /// Returns the name to evict next.
     pub(in crate::state::history) fn victim(&self) -> Option<&LockName> {
-        let leaf_id = match self.root? {
+        self.victim_below(self.root?)
+    }
+
+    fn victim_below(&self, node: Node) -> Option<&LockName> {
+        let leaf_id = match node {
             Node::Leaf(leaf_id) => leaf_id,
             Node::Fork(fork_id) => self.forks.get(fork_id)?.summary.largest_group().victim,
         };
         Some(&self.leaves.get(leaf_id)?.name)
     }
 
+    /// Returns the length of the longest prefix that a new name shares with a name in the tree.
+    fn shared_prefix_len(&self, new: &str) -> Option<u16> {
+        // All names below a fork with a prefix of this length give the same result. The search ends
+        // there, because the lower forks are rarely in the CPU's cache.
+        let new_folder_len = folder_len(new);
+        let mut node = self.root?;
+        while let Some(fork) = self.fork_at(node)
+            && fork.position.prefix_len < new_folder_len
+        {
+            node = fork.side_of(new);
+        }
+        Some(Position::between(new, self.victim_below(node)?.as_str())?.prefix_len)
+    }
+
     /// Returns the oldest of the loose names that a new name would join, if no other group would
     /// then be larger than the new name's, at any depth.
-    pub(in crate::state::history) fn rival_of(&self, new: &LockName) -> Option<Rival<'_>> {
+    pub(in crate::state::history) fn rival_of(&self, new: &LockName) -> Option<Rival<'_, T>> {
         let new = new.as_str();
-        let prefix_len = self.branch_position(new)?.prefix_len;
+        let prefix_len = self.shared_prefix_len(new)?;
 
         let mut prefix = self.fork_at(self.root?)?;
         while prefix.position.prefix_len < prefix_len {
@@ -119,7 +138,8 @@ impl<T> NameTree<T> {
         if !has_loose_names || !prefix.summary.has_none_above(loose.size) {
             return None;
         }
-        Some(Rival { name: &self.leaves.get(loose.victim)?.name, is_plain })
+        let leaf = self.leaves.get(loose.victim)?;
+        Some(Rival { name: &leaf.name, value: &leaf.value, is_plain })
     }
 
     /// Computes the summary of a fork from those of its two sides.
