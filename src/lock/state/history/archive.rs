@@ -85,7 +85,10 @@ impl Archive {
         if let Some(lock) = self.get_mut(&grant.name) {
             let is_success = grant.is_success();
             lock.count_leaving_ring(&grant, is_success);
-            self.add_grant(grant, is_success, context, dirty);
+            // Most grants are those of busy locks, for which nothing changes.
+            if !lock.is_entirely_in_ring(context.limits.archived_per_lock_max) {
+                self.add_grant(grant, is_success, context, dirty);
+            }
         } else {
             self.add_lock(grant, context, dirty);
         }

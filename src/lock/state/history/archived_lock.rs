@@ -87,6 +87,11 @@ impl ArchivedLock {
         self.successes_in_ring > 0
     }
 
+    /// Whether the row is empty, and can stay so, because the ring has all that the lock would keep.
+    pub(super) fn is_entirely_in_ring(&self, grants_max: usize) -> bool {
+        self.grants().is_empty() && self.has_in_ring(grants_max) && self.has_success_in_ring()
+    }
+
     pub(super) fn has_details(&self) -> bool {
         self.grants().len() > self.last_runs().count()
     }

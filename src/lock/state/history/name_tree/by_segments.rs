@@ -34,7 +34,7 @@ pub(in crate::state::history) struct Rank {
 
 /// The names below a fork, as groups under their common prefix. A prefix with many groups has many
 /// forks, and only the summary of the highest one is complete.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) len: u32,
     size: u32,
@@ -44,7 +44,7 @@ pub(super) struct Summary {
 }
 
 /// A group and its victim. The other fields of an empty group have no meaning.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Group {
     size: u32,
     victim: SlotId,

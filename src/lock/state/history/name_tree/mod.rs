@@ -235,10 +235,11 @@ impl<T> NameTree<T> {
         }
     }
 
-    /// Recomputes the summaries of a fork and of all forks above it.
+    /// Recomputes the summaries of a fork and of the forks above it, until one stays the same.
     fn summarize_from(&mut self, mut fork_id: SlotId) {
         while let Some(summary) = self.forks.get(fork_id).map(|fork| self.summarize(fork))
             && let Some(fork) = self.forks.get_mut(fork_id)
+            && fork.summary != summary
         {
             fork.summary = summary;
             fork_id = fork.parent;
