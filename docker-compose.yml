@@ -8,7 +8,7 @@
 # network is not encrypted (see cluster/compose.toml). Ports are published on loopback only.
 
 x-node: &node
-  image: ${OARLOCK_IMAGE:-oarlock:0.5.0}
+  image: ${OARLOCK_IMAGE:-oarlock:0.6.0}
   networks: [locks]
   restart: unless-stopped
   # A node needs up to five seconds to transfer leadership and drain requests, then closes its

@@ -1,6 +1,6 @@
 # The container image of a node. Build it from the repository root:
 #
-#   docker build --file cluster/Dockerfile --tag oarlock:0.5.0 .
+#   docker build --file cluster/Dockerfile --tag oarlock:0.6.0 .
 #
 # The runtime stage contains no libraries, so the binary must be statically linked.
 

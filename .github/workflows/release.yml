@@ -1,4 +1,4 @@
-# Pushing a tag such as v0.5.0 publishes a release. A manual run only builds and tests the
+# Pushing a tag such as v0.6.0 publishes a release. A manual run only builds and tests the
 # artifacts. CONTRIBUTING.md describes the procedure.
 name: release
 on:

@@ -17,4 +17,4 @@
 package oarlock
 
 // Version is the version of this library.
-const Version = "0.5.0"
+const Version = "0.6.0"

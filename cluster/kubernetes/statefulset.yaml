@@ -66,7 +66,7 @@ spec:
               app.kubernetes.io/name: oarlock
       containers:
         - name: oarlock
-          image: oarlock:0.5.0
+          image: oarlock:0.6.0
           args: ["serve", "--config", "/etc/oarlock/oarlock.toml"]
           # kustomize generates these variables, which override the configuration file.
           envFrom:

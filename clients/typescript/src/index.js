@@ -21,7 +21,7 @@ const { fenced, Fences, TokenRefused } = require("./fence.js");
 const { lockName } = require("./names.js");
 const { fencedTransaction, sqlFence } = require("./sql.js");
 
-const version = "0.5.0";
+const version = "0.6.0";
 
 module.exports = {
   Client,

@@ -4,7 +4,7 @@ apiVersion: v2
 name: oarlock
 description: A replicated lock service, and a gate that enforces its freezes in Kubernetes
 type: application
-version: 0.5.0
-appVersion: 0.5.0
+version: 0.6.0
+appVersion: 0.6.0
 kubeVersion: ">=1.30.0-0"
 keywords: [lock, raft, fencing, freeze]

@@ -35,7 +35,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: backup
-              image: oarlock:0.5.0
+              image: oarlock:0.6.0
               args: ["backup", "/backups", "--keep", "7"]
               env:
                 - name: OARLOCK_ENDPOINTS

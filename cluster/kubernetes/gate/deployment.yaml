@@ -37,7 +37,7 @@ spec:
               app.kubernetes.io/name: oarlock-gate
       containers:
         - name: gate
-          image: oarlock:0.5.0
+          image: oarlock:0.6.0
           args: ["gate", "--listen=[::]:8080", "--namespace=shop=prod/shop"]
           env:
             - name: OARLOCK_ENDPOINTS

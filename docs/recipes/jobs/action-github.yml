@@ -13,7 +13,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       # Replace OWNER with the account that hosts oarlock. The action downloads the matching binary.
-      - uses: OWNER/oarlock/cluster/action@v0.5.0
+      - uses: OWNER/oarlock/cluster/action@v0.6.0
         id: deploy
         with:
           endpoints: ${{ vars.OARLOCK_ENDPOINTS }}

@@ -2,9 +2,9 @@
 # Define OARLOCK_ENDPOINTS and OARLOCK_CA in the project's CI/CD variables.
 include:
   # Replace GROUP with the group that mirrors oarlock's repository on your GitLab.
-  - component: $CI_SERVER_FQDN/GROUP/oarlock/run@v0.5.0
+  - component: $CI_SERVER_FQDN/GROUP/oarlock/run@v0.6.0
     inputs:
-      release: REPOSITORY_URL/releases/download/v0.5.0
+      release: REPOSITORY_URL/releases/download/v0.6.0
       # The audience of the credential; see docs/guides/workload-identity.md. With a stored access
       # token, define OARLOCK_ACCESS_TOKEN as a masked variable instead.
       audience: oarlock:locks/shop

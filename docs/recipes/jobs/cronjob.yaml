@@ -28,7 +28,7 @@ spec:
           containers:
             - name: nightly
               # Your image. Add the static oarlock binary to it with this line in its Dockerfile:
-              # COPY --from=oarlock:0.5.0 /usr/bin/oarlock /usr/bin/oarlock
+              # COPY --from=oarlock:0.6.0 /usr/bin/oarlock /usr/bin/oarlock
               image: nightly:1
               command: [oarlock, run, nightly/report, --once-per, 24h, --at-most, 2h, --, nightly]
               env:

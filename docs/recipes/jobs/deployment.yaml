@@ -24,7 +24,7 @@ spec:
       containers:
         - name: worker
           # Your image. Add the static oarlock binary to it with this line in its Dockerfile:
-          # COPY --from=oarlock:0.5.0 /usr/bin/oarlock /usr/bin/oarlock
+          # COPY --from=oarlock:0.6.0 /usr/bin/oarlock /usr/bin/oarlock
           image: worker:1
           command: [oarlock, run, service/worker, --ttl, 15s, --probe, "[::]:8081", --ready-url, "http://127.0.0.1:8080/healthz", --, worker]
           env:

@@ -28,7 +28,7 @@ spec:
       # leader does not start while this one finishes its work.
       initContainers:
         - name: leader
-          image: oarlock:0.5.0
+          image: oarlock:0.6.0
           restartPolicy: Always
           # The sidecar competes for the lock only while --ready-url succeeds, so that URL must not
           # depend on leadership. An application may fail the check while it shuts down, so keep
