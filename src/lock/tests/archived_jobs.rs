@@ -17,7 +17,8 @@ const JOBS: usize = 10_000;
 const TEAMS: usize = 30;
 /// More names than the archive has capacity for.
 const FLOOD: usize = 160_000;
-const MINUTE_MS: u64 = 60_000;
+/// Grants whose ends are less than this apart belong to one burst.
+const BURST_MS: u64 = 600_000;
 
 type Naming = fn(usize) -> String;
 
@@ -113,7 +114,7 @@ fn assert_jobs_survive(job: Naming, flood: Naming, flood_metadata: &Metadata) {
         for number in round * FLOOD..(round + 1) * FLOOD {
             cluster.run(&flood(number), flood_metadata, true);
         }
-        cluster.wall_ms += MINUTE_MS;
+        cluster.wall_ms += BURST_MS;
     }
     cluster.flush_ring(HISTORY_MAX + TOMBSTONES_PER_CHUNK);
     assert_eq!(cluster.machine.check(), Ok(()));
@@ -163,6 +164,7 @@ fn burst_writes_no_rows_and_its_last_locks_are_archived_afterwards() {
     let name = |number: usize| format!("ci/{}/{number:04}", number % 4);
     cluster.run_all((0..200).map(name));
     cluster.take_archive_writes();
+    cluster.wall_ms += BURST_MS - 1;
     cluster.run_all((200..1_000).map(name));
     assert_eq!(cluster.take_archive_writes(), 0);
 
@@ -178,7 +180,7 @@ fn slower_flood_replaces_oldest_locks() {
     let name = |number: usize| format!("ci/{number:04}");
     for number in 0..300 {
         cluster.run_all([name(number)]);
-        cluster.wall_ms += 1_000;
+        cluster.wall_ms += 10_000;
     }
     let summaries = cluster.summaries("ci/");
     assert!(summaries.into_keys().eq((191..300).map(name)));
@@ -192,7 +194,7 @@ fn new_prefix_gets_its_share_beside_slow_flood_of_plain_names() {
         cluster.run_all([job.to_owned()]);
         for name in flood.by_ref().take(200) {
             cluster.run_all([name]);
-            cluster.wall_ms += 1_000;
+            cluster.wall_ms += 10_000;
         }
     }
     assert_eq!((cluster.summaries("db/").len(), cluster.summaries("team/").len()), (1, 2));

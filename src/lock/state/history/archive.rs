@@ -9,7 +9,7 @@
 //! about a fifth. Two rules avoid those writes:
 //!
 //! - A lock with enough newer grants in the ring needs none in the archive.
-//! - In a *burst*, a prefix uses up its whole share within a minute. A new lock would replace an
+//! - In a *burst*, a prefix uses up its whole share within ten minutes. A new lock would replace an
 //!   almost equally recent one, and would soon be replaced too, so it is dropped. The last locks of the
 //!   burst are still in the ring when it ends, and are archived as usual.
 
@@ -24,7 +24,10 @@ use crate::types::level_rules::Rules;
 use crate::types::limits::{ARCHIVED_BYTES_PER_LOCK_MAX, Limits};
 
 /// The longest time between two ends that belong to one burst. Evictions depend on this number.
-const BURST_MS: u64 = 60_000;
+///
+/// A burst that goes on replaces each of its locks once in this time. For a full archive, that takes
+/// about two seconds of a node's CPU time.
+const BURST_MS: u64 = 600_000;
 
 /// The grants that have left the ring, by lock.
 #[derive(Debug, Clone, Default)]

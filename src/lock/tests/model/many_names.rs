@@ -43,7 +43,7 @@ fn generate(seed: u64) -> Script {
         };
         let end = if below(3) == 0 { "fail" } else { "release" };
         // The wall clock of a script runs a thousand times faster than its lease time.
-        now_ms += below(8);
+        now_ms += below(80);
         let name = name.join("/");
         let commands = if below(8) == 0 {
             [format!("as freeze:{name}:{id}"), format!("release {id}")]

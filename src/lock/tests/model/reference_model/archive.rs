@@ -135,7 +135,7 @@ impl ReferenceModel {
         let end_ms = |grant: &PastGrant| grant.end.as_ref().expect("the grant has ended").wall_ms;
         let rival = self.archive.iter().find(|lock| lock.name == *rival);
         let last = rival.and_then(|lock| lock.grants.last());
-        last.is_some_and(|last| end_ms(last).abs_diff(end_ms(grant)) < 60_000)
+        last.is_some_and(|last| end_ms(last).abs_diff(end_ms(grant)) < 600_000)
             && next_prefix(&grant.name, "") == next_prefix(entering, "")
     }
 
