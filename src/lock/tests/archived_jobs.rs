@@ -17,7 +17,7 @@ const JOBS: usize = 10_000;
 const TEAMS: usize = 30;
 /// More names than the archive has capacity for.
 const FLOOD: usize = 160_000;
-/// Grants whose ends are less than this apart belong to one burst.
+/// How long a lock in the archive counts as a part of a burst.
 const BURST_MS: u64 = 600_000;
 
 type Naming = fn(usize) -> String;
@@ -172,6 +172,17 @@ fn burst_writes_no_rows_and_its_last_locks_are_archived_afterwards() {
     let summaries = cluster.summaries("ci/");
     assert!((992..1_000).all(|number| summaries.contains_key(&name(number))));
     assert!(!summaries.contains_key(&name(0)));
+}
+
+#[test]
+fn job_right_after_burst_is_archived_when_ordinary_use_turns_the_ring() {
+    let mut cluster = Cluster::small();
+    cluster.run_all((0..200).map(|number| format!("app/imports/order-{number}")));
+    cluster.run_all(["app/imports/nightly".to_owned()]);
+
+    cluster.wall_ms += BURST_MS;
+    cluster.run_all((0..20).map(|_| "app/worker".to_owned()));
+    assert!(cluster.summaries("app/").contains_key("app/imports/nightly"));
 }
 
 #[test]

@@ -9,9 +9,10 @@
 //! about a fifth. Two rules avoid those writes:
 //!
 //! - A lock with enough newer grants in the ring needs none in the archive.
-//! - In a *burst*, a prefix uses up its whole share within ten minutes. A new lock would replace an
-//!   almost equally recent one, and would soon be replaced too, so it is dropped. The last locks of the
-//!   burst are still in the ring when it ends, and are archived as usual.
+//! - In a *burst*, even the oldest lock of a prefix has ended in the last ten minutes. A new lock would
+//!   replace an almost equally recent one, and would soon be replaced too, so it is dropped. The last
+//!   locks of the burst are still in the ring when it ends. They are archived as usual if they leave
+//!   the ring after that time, or to make room for the grants of another first segment.
 
 use super::PastGrant;
 use super::archived_lock::{ArchiveRow, ArchivedLock};
@@ -23,7 +24,7 @@ use crate::types::ids::{LockName, Token};
 use crate::types::level_rules::Rules;
 use crate::types::limits::{ARCHIVED_BYTES_PER_LOCK_MAX, Limits};
 
-/// The longest time between two ends that belong to one burst. Evictions depend on this number.
+/// How long a lock in the archive counts as recent. Evictions depend on this number.
 ///
 /// A burst that goes on replaces each of its locks once in this time. For a full archive, that takes
 /// about two seconds of a node's CPU time.
@@ -44,8 +45,8 @@ pub(crate) struct Archive {
 /// The state of the cluster at the time when grants leave the ring.
 #[derive(Clone, Copy)]
 pub(super) struct ArchiveContext<'a> {
-    /// The lock of the grant that is about to enter the ring.
-    pub(super) entering: &'a LockName,
+    /// The grant that has just ended, and is about to enter the ring.
+    pub(super) entering: &'a PastGrant,
     /// The cluster's highest token.
     pub(super) token_last: Token,
     pub(super) rules: Rules,
@@ -116,7 +117,7 @@ impl Archive {
         if is_full
             && let Some(rival) = self.locks.rival_of(&grant.name)
             && rival.is_plain
-            && is_burst(&grant, rival.value.grants(), context)
+            && is_burst(&grant.name, rival.value.grants(), context.entering)
         {
             return;
         }
@@ -135,7 +136,7 @@ impl Archive {
     ) {
         let name = grant.name.clone();
         let Some(lock) = self.locks.get(&name) else { return };
-        let grants_max = self.grants_max(lock, &grant, context);
+        let grants_max = self.grants_max(&name, lock, context);
         if !lock.has_in_ring(grants_max) {
             self.change(&name, dirty, |lock| {
                 lock.push(grant, is_success);
@@ -157,16 +158,16 @@ impl Archive {
     /// Returns how many of its latest grants a lock keeps. In a burst, it gets no place for details.
     fn grants_max(
         &self,
+        name: &LockName,
         lock: &ArchivedLock,
-        grant: &PastGrant,
         context: ArchiveContext<'_>,
     ) -> usize {
         let limits = context.limits;
         let is_full = self.detailed.len() >= limits.detailed_locks_max;
         if is_full
             && !lock.has_details()
-            && let Some(rival) = self.detailed.rival_of(&grant.name)
-            && is_burst(grant, self.of(rival.name), context)
+            && let Some(rival) = self.detailed.rival_of(name)
+            && is_burst(name, self.of(rival.name), context.entering)
         {
             return 1;
         }
@@ -298,14 +299,14 @@ impl Archive {
     }
 }
 
-/// Whether the last grant of a rival is about as recent as `grant`, whose first segment is still in use.
-fn is_burst(grant: &PastGrant, rival_grants: &[PastGrant], context: ArchiveContext<'_>) -> bool {
+/// Whether the last grant of a lock's rival is recent, and the lock's first segment is still in use.
+fn is_burst(name: &LockName, rival_grants: &[PastGrant], entering: &PastGrant) -> bool {
     let Some(rival_end) = rival_grants.last().and_then(|last| last.end.as_ref()) else {
         return false;
     };
     let is_recent =
-        grant.end.as_ref().is_some_and(|end| end.wall_ms.abs_diff(rival_end.wall_ms) < BURST_MS);
-    is_recent && first_segment(&grant.name) == first_segment(context.entering)
+        entering.end.as_ref().is_some_and(|now| now.wall_ms.abs_diff(rival_end.wall_ms) < BURST_MS);
+    is_recent && first_segment(name) == first_segment(&entering.name)
 }
 
 /// Returns the text up to the first slash, or `None` if the name has no slash.

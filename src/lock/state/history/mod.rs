@@ -277,7 +277,7 @@ impl EndedGrants {
         limits: &Limits,
         dirty: &mut DirtyRows,
     ) {
-        let context = ArchiveContext { entering: &grant.name, token_last, rules, limits };
+        let context = ArchiveContext { entering: &grant, token_last, rules, limits };
         while self.ring.len >= limits.history_max.max(1) {
             self.evict_chunk(context, dirty);
         }

@@ -4,7 +4,8 @@
 //! has at least two names. The other names are *loose*, and form two groups: those without a further
 //! slash, and those that are the only name of their prefix. Otherwise `order-123` or `UUID/x` would each
 //! be the smallest group, and would displace every team. With only one loose group, `order-123` would
-//! displace the first name of a new team before its second one arrives.
+//! displace the first name of a new team before its second one arrives. The prefix of the freezes is a
+//! group even with one name, because a cluster may only ever freeze `prod/`.
 //!
 //! ```text
 //!  ""  ── ci/ ───── ci/1  ci/2  ci/3  ci/4      the largest group, so its oldest name goes
@@ -117,9 +118,12 @@ impl<T> NameTree<T> {
     /// Returns the oldest of the loose names that a new name would join, if no other group would
     /// then be larger than the new name's, at any depth.
     pub(in crate::state::history) fn rival_of(&self, new: &LockName) -> Option<Rival<'_, T>> {
-        let new = new.as_str();
-        let prefix_len = self.shared_prefix_len(new)?;
+        let prefix_len = self.shared_prefix_len(new.as_str())?;
+        if is_only_freeze(new, prefix_len) {
+            return None;
+        }
 
+        let new = new.as_str();
         let mut prefix = self.fork_at(self.root?)?;
         while prefix.position.prefix_len < prefix_len {
             let mut inner = prefix;
@@ -168,6 +172,9 @@ impl<T> NameTree<T> {
                 if leaf.folder_len == parent.position.prefix_len {
                     return Some(Summary { plain: group, ..summary });
                 }
+                if is_only_freeze(&leaf.name, parent.position.prefix_len) {
+                    return Some(Summary { largest_prefix: group, ..summary });
+                }
                 return Some(Summary { single: group, ..summary });
             }
         };
@@ -184,4 +191,10 @@ impl<T> NameTree<T> {
             ..fork.summary
         })
     }
+}
+
+/// Whether a name is that of a freeze, and no other is. `shared_prefix_len` is the length of the
+/// longest prefix that it shares with another name.
+fn is_only_freeze(name: &LockName, shared_prefix_len: u16) -> bool {
+    shared_prefix_len == 0 && name.frozen().is_some()
 }

@@ -50,7 +50,7 @@ struct Entry<'a> {
 
 impl ReferenceModel {
     /// Evicts the oldest chunk of the ring. From level 6 its grants are offered to the archive.
-    pub(super) fn archive_oldest(&mut self, entering: &LockName) {
+    pub(super) fn archive_oldest(&mut self, entering: &PastGrant) {
         while !self.history[0].is_empty() {
             let grant = self.history[0].remove(0);
             if self.level >= 9 {
@@ -62,7 +62,7 @@ impl ReferenceModel {
         self.history.remove(0);
     }
 
-    fn archive_by_segments(&mut self, grant: PastGrant, entering: &LockName) {
+    fn archive_by_segments(&mut self, grant: PastGrant, entering: &PastGrant) {
         match self.archive.iter().position(|lock| lock.name == grant.name) {
             Some(index) => self.archive_further_grant(index, grant, entering),
             None => self.archive_first_grant(grant, entering),
@@ -82,14 +82,14 @@ impl ReferenceModel {
         }
     }
 
-    fn archive_first_grant(&mut self, grant: PastGrant, entering: &LockName) {
+    fn archive_first_grant(&mut self, grant: PastGrant, entering: &PastGrant) {
         let lock =
             ArchivedLock { name: grant.name.clone(), since: self.last_token, grants: vec![grant] };
         let is_full = self.archived_bytes() + lock.bytes() > self.limits.archived_bytes_max;
         if is_full
             && let Some((prefix, rival)) = rival(&self.archived_entries(), &lock.name, "")
             && next_prefix(&lock.name, &prefix).is_none()
-            && self.is_burst(&lock.grants[0], &rival, entering)
+            && self.is_burst(&lock.name, &rival, entering)
         {
             self.reached.push("burst dropped a lock");
             return;
@@ -97,14 +97,14 @@ impl ReferenceModel {
         self.archive.push(lock);
     }
 
-    fn archive_further_grant(&mut self, index: usize, grant: PastGrant, entering: &LockName) {
+    fn archive_further_grant(&mut self, index: usize, grant: PastGrant, entering: &PastGrant) {
         let mut lock = self.archive[index].clone();
         let detailed = self.detailed_entries();
         let mut grants_max = self.limits.archived_per_lock_max;
         if detailed.len() >= self.limits.detailed_locks_max
             && lock.details().is_empty()
             && let Some((_, rival)) = rival(&detailed, &lock.name, "")
-            && self.is_burst(&grant, &rival, entering)
+            && self.is_burst(&lock.name, &rival, entering)
         {
             grants_max = 1;
             self.reached.push("burst got no details");
@@ -131,12 +131,12 @@ impl ReferenceModel {
         self.archive[index] = lock;
     }
 
-    fn is_burst(&self, grant: &PastGrant, rival: &LockName, entering: &LockName) -> bool {
+    fn is_burst(&self, name: &LockName, rival: &LockName, entering: &PastGrant) -> bool {
         let end_ms = |grant: &PastGrant| grant.end.as_ref().expect("the grant has ended").wall_ms;
         let rival = self.archive.iter().find(|lock| lock.name == *rival);
         let last = rival.and_then(|lock| lock.grants.last());
-        last.is_some_and(|last| end_ms(last).abs_diff(end_ms(grant)) < 600_000)
-            && next_prefix(&grant.name, "") == next_prefix(entering, "")
+        last.is_some_and(|last| end_ms(last).abs_diff(end_ms(entering)) < 600_000)
+            && next_prefix(name, "") == next_prefix(&entering.name, "")
     }
 
     fn archived_bytes(&self) -> usize {
@@ -194,11 +194,14 @@ fn has_succeeded(grant: &PastGrant) -> bool {
     !has_failed && (is_released || end.end_reason == EndReason::SessionClosed)
 }
 
+/// The start of the names under which freezes are stored.
+const FREEZE_MARKER: &str = "\u{1}";
+
 /// Returns `prefix` with the next segment of the name, if a slash follows that segment. The marker
 /// of a freeze is a prefix too.
 fn next_prefix(name: &LockName, prefix: &str) -> Option<String> {
     if prefix.is_empty() && name.frozen().is_some() {
-        return Some("\u{1}".to_owned());
+        return Some(FREEZE_MARKER.to_owned());
     }
     let (segment, _) = name.as_str().strip_prefix(prefix)?.split_once('/')?;
     Some(format!("{prefix}{segment}/"))
@@ -212,12 +215,14 @@ enum Group {
     Prefix(String),
 }
 
-/// Returns the group of a name. Its next segment makes a group if another entry has it too.
+/// Returns the group of a name. Its next segment makes a group if another entry has it too, or
+/// if it is the marker of a freeze.
 fn group_of(entries: &[Entry<'_>], name: &LockName, prefix: &str) -> Group {
     let Some(next) = next_prefix(name, prefix) else { return Group::Plain };
     let shares_it =
         |other: &Entry<'_>| other.name != name && other.name.as_str().starts_with(&next);
-    if entries.iter().any(shares_it) { Group::Prefix(next) } else { Group::Single }
+    let is_group = next == FREEZE_MARKER || entries.iter().any(shares_it);
+    if is_group { Group::Prefix(next) } else { Group::Single }
 }
 
 fn groups<'a>(entries: &[Entry<'a>], prefix: &str) -> BTreeMap<Group, Vec<Entry<'a>>> {

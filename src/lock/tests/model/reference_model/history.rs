@@ -69,14 +69,14 @@ impl ReferenceModel {
 
     fn push_to_ring(&mut self, grant: PastGrant) {
         if self.history.iter().flatten().count() >= self.limits.history_max {
-            self.archive_oldest(&grant.name);
+            self.archive_oldest(&grant);
         }
 
         // From level 8 on, each grant beyond the limit of bytes evicts one more chunk.
         let bytes = bytes_of(self.history.iter().flatten().chain([&grant]));
         if self.level >= 8 && bytes > self.limits.history_bytes_max && !self.history.is_empty() {
             self.reach("history exceeded its bytes");
-            self.archive_oldest(&grant.name);
+            self.archive_oldest(&grant);
         }
 
         match self.history.last_mut() {
