@@ -9,7 +9,7 @@
 //! about a fifth. Two rules avoid those writes:
 //!
 //! - A lock with enough newer grants in the ring needs none in the archive.
-//! - In a *burst*, even the oldest lock of a prefix has ended in the last ten minutes. A new lock would
+//! - In a *burst*, the oldest lock of a prefix ended less than ten minutes ago. A new lock would
 //!   replace an almost equally recent one, and would soon be replaced too, so it is dropped. The last
 //!   locks of the burst are still in the ring when it ends. They are archived as usual if they leave
 //!   the ring after that time, or to make room for the grants of another first segment.
