@@ -148,18 +148,29 @@ fn nodes_exit_when_dev_is_killed() {
 }
 
 /// If transparent huge pages are enabled system-wide, a node would otherwise use about 50 % more
-/// memory.
+/// memory. The command of `oarlock run` may depend on them for its speed.
 #[test]
 fn only_serve_disables_transparent_huge_pages() {
-    let setting = |pid: u32| {
-        let status =
-            std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the file is readable");
+    let status_of = |pid: u32| {
+        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the file is readable")
+    };
+    let setting_in = |status: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix("THP_enabled:"));
         line.expect("Linux 5.0 or later has the field").trim().to_owned()
     };
+    // The test's own process is no reference, because it has the same allocator as oarlock.
+    let inherited = setting_in(&status_of(std::os::unix::process::parent_id()));
+
     let dev = start_dev();
-    assert_eq!(setting(dev.pids[0]), "0");
-    assert_eq!(setting(dev.child.id()), setting(std::process::id()));
+    assert_eq!(setting_in(&status_of(dev.pids[0])), "0");
+
+    let output = oarlock()
+        .args(["run", "huge-pages", "--", "cat", "/proc/self/status"])
+        .env("OARLOCK_ENDPOINTS", format!("127.0.0.1:{}", dev.port))
+        .output()
+        .expect("the CLI starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(setting_in(&String::from_utf8_lossy(&output.stdout)), inherited);
 }
 
 #[test]
