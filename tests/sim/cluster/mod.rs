@@ -6,6 +6,7 @@ mod copy_faults;
 mod durability;
 mod hardware;
 mod members;
+mod outages;
 mod progress;
 mod recovery;
 mod stable_periods;
@@ -119,9 +120,7 @@ pub(crate) struct Cluster {
     pub(crate) listeners: Listeners,
     random: Random,
     nodes: BTreeMap<u64, Node>,
-    outage_since: Option<u64>,
-    /// During an outage: the running nodes, and the time since which no other node has run.
-    only_running: Option<(Vec<u64>, u64)>,
+    outage: Option<outages::Outage>,
     stable_since: u64,
     stable: stable_periods::StablePeriod,
     progress: progress::Progress,
@@ -165,8 +164,7 @@ impl Cluster {
             listeners: Listeners::default(),
             random: random.fork(),
             nodes,
-            outage_since: None,
-            only_running: None,
+            outage: None,
             stable_since: 0,
             stable: stable_periods::StablePeriod::default(),
             progress: progress::Progress::default(),

@@ -1,5 +1,5 @@
 //! Liveness checks: expired leases are removed promptly in a stable cluster, and a lost leader is
-//! replaced in time. Also records the outages, in which no quorum was available.
+//! replaced in time.
 
 use oarlock_core::machine::Machine as LockMachine;
 
@@ -44,61 +44,10 @@ impl Progress {
     }
 }
 
-fn runs(node: &Node) -> bool {
-    node.process.is_some() && node.paused_at.is_none()
-}
-
 impl Cluster {
     /// Whether no member has been added, removed, cloned or reverted.
     pub(super) fn has_initial_members(&self) -> bool {
         self.roster.is_original() && self.copied_members.is_empty()
-    }
-
-    /// Whether enough running nodes are connected to form a quorum.
-    fn has_majority(&self) -> bool {
-        // This runs at every tick, and the search below would take 5 % of a run.
-        let is_intact = self.has_initial_members() && self.common.net.is_whole();
-        if is_intact && self.common.members.iter().all(|id| runs(&self.nodes[id])) {
-            return true;
-        }
-
-        let up = || self.nodes.iter().filter(|(_, node)| runs(node)).map(|(id, _)| *id);
-        // During a membership change, nodes may have different voter sets, and a partitioned node
-        // may keep an old one for long. A majority of any of these sets therefore counts.
-        let voters = self.voters_known();
-        up().any(|one| {
-            let reached = |other: u64| other == one || self.common.net.linked(one, other);
-            voters.iter().any(|voters| {
-                let count = up().filter(|other| voters.contains(other) && reached(*other)).count();
-                count > voters.len() / 2
-            })
-        })
-    }
-
-    pub(super) fn note_outage(&mut self, now: u64) {
-        match (self.has_majority(), self.outage_since) {
-            (false, None) => self.outage_since = Some(now),
-            (false, Some(since)) => {
-                if now - since > ELECTION_MAX_MS {
-                    lock(&self.common.oracle).outage(since, now);
-                }
-            }
-            (true, _) => self.outage_since = None,
-        }
-        self.only_running = self.outage_since.map(|_| self.only_running_at(now));
-    }
-
-    /// The nodes that confirm a read need not run at the same time. A node that stops during an outage
-    /// may therefore be a part of the quorum for an earlier read.
-    fn only_running_at(&self, now: u64) -> (Vec<u64>, u64) {
-        let running = self.nodes.iter().filter(|(_, node)| runs(node));
-        let running: Vec<u64> = running.map(|(id, _)| *id).collect();
-        match &self.only_running {
-            Some((earlier, since)) if earlier.iter().all(|id| running.contains(id)) => {
-                (running, *since)
-            }
-            _ => (running, now),
-        }
     }
 
     /// Checks P4: a stable cluster has no overdue deadline.
@@ -175,7 +124,7 @@ impl Cluster {
             let mut oracle = lock(&self.common.oracle);
             oracle.calm_since = self.stable_since;
             oracle.leader = self.leader;
-            oracle.outage_since = self.only_running.as_ref().map(|(_, since)| *since);
+            oracle.outage_since = self.outage.as_ref().map(|outage| outage.since);
             if oracle.due_at_ms == Some(now + 1) {
                 self.stepping_node = self.leader;
             }

@@ -285,6 +285,11 @@ impl Net {
         state.firewalls.extend(peers.map(|peers| (node, peers)));
     }
 
+    /// Whether the link works in this direction.
+    pub(crate) fn delivers(&self, from: u64, to: u64) -> bool {
+        lock(&self.state).cut_by(from, to).is_none()
+    }
+
     /// Whether the link works in both directions.
     pub(crate) fn linked(&self, a: u64, b: u64) -> bool {
         let state = lock(&self.state);
