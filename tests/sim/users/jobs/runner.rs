@@ -109,6 +109,7 @@ impl JobRunner {
                 return;
             }
             let job = self.draw_job(&token, number, is_patient);
+            self.env.oracle().record_timeout(&job.owner, self.settings.deadline);
             if is_patient {
                 self.run_patient(&job).await;
             } else if job.locks == [SCHEDULED_LOCK] {

@@ -1,5 +1,10 @@
 //! P7 and P9 (reported as `calls`): one call of the Rust client takes effect at most once, however
 //! often the client retries it, and never if it has failed as not applied.
+//!
+//! The exception is a late grant. The client releases it and acquires again, at the latest when the
+//! release has timed out. That release may take effect after the new request, or never.
+
+use std::time::Duration;
 
 use oarlock_core::command::Operation;
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -9,6 +14,11 @@ use super::leftovers::FINISHED_MS;
 use crate::invariants::Entry;
 
 impl UserOracle {
+    /// Records the timeout of the client of a job.
+    pub(crate) fn record_timeout(&mut self, owner: &str, timeout: Duration) {
+        self.timeouts_ms.insert(owner.to_owned(), timeout.as_millis() as u64);
+    }
+
     /// Records that the acquire of a job has failed as not applied.
     pub(crate) fn record_rejected_job(&mut self, owner: &str) {
         self.check_finished(owner);
@@ -24,7 +34,13 @@ impl UserOracle {
 
     /// Checks a client that the log has just queued or granted a lock. Each job has its own owner.
     pub(super) fn check_single_lease(&self, lock: &str, owner: &str) -> Result<(), String> {
-        if owner.starts_with("job-") && self.holds.count_leases(lock, owner) > 1 {
+        if !owner.starts_with("job-") {
+            return Ok(());
+        }
+        // An older grant may be a late one, whose release has timed out.
+        let timeout_ms = self.timeouts_ms.get(owner).copied().unwrap_or(u64::MAX);
+        let granted_since = self.now.ms().saturating_sub(timeout_ms);
+        if self.holds.count_leases(lock, owner, granted_since) > 1 {
             return Err(format!("calls: {owner} has two leases of {lock}"));
         }
         Ok(())

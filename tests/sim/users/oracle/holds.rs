@@ -69,9 +69,10 @@ impl Holds {
         self.all.iter().filter(move |hold| hold.lock == lock)
     }
 
-    /// Returns how many leases of the owner hold the lock or wait for it.
-    pub(super) fn count_leases(&self, lock: &str, owner: &str) -> usize {
-        let held = self.of_lock(lock).filter(|hold| hold.end.is_none() && hold.holder == owner);
+    /// Returns how many leases of the owner wait for the lock, or hold it with a recent grant.
+    pub(super) fn count_leases(&self, lock: &str, owner: &str, granted_since: u64) -> usize {
+        let recent = self.of_lock(lock).filter(|hold| hold.started_at >= granted_since);
+        let held = recent.filter(|hold| hold.end.is_none() && hold.holder == owner);
         let is_its =
             |(name, waiter): &&(LockName, String)| name.as_str() == lock && waiter == owner;
         held.count() + self.waiters.iter().filter(is_its).count()

@@ -65,6 +65,8 @@ pub(super) struct UserOracle {
     rejected: BTreeSet<(String, String)>,
     /// The owners of the jobs whose acquire has failed as not applied, and when.
     rejected_jobs: BTreeMap<String, u64>,
+    /// The timeout of each job's client, by owner.
+    timeouts_ms: BTreeMap<String, u64>,
     /// The reasons of the force releases that are in the log, or were reported as not applied.
     used_reasons: BTreeSet<String>,
     counters: BTreeMap<String, effects::Counter>,
@@ -107,6 +109,7 @@ impl UserOracle {
             workers: exclusion::Workers::default(),
             rejected: BTreeSet::new(),
             rejected_jobs: BTreeMap::new(),
+            timeouts_ms: BTreeMap::new(),
             used_reasons: BTreeSet::new(),
             counters: BTreeMap::new(),
             overwrites: overwrites::Overwrites::default(),
