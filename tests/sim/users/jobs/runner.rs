@@ -229,7 +229,7 @@ impl JobRunner {
         let mut oracle = self.env.oracle();
         let has_tried = self.env.now.ms() >= cleanup_started_at + CLEANUP_MS_MIN;
         if has_failed && !has_tried && job.jwt_expired_at.is_none() {
-            oracle.check_no_lease(&job.owner);
+            oracle.check_failed(&job.owner);
         }
         if oracle.is_calm_since(sent_at) && job.jwt_expired_at.is_none() {
             oracle.check_finished(&job.owner);

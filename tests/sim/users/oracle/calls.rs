@@ -19,6 +19,13 @@ impl UserOracle {
         self.timeouts_ms.insert(owner.to_owned(), timeout.as_millis() as u64);
     }
 
+    /// A grant of the job from before this time may be a late one, whose release has timed out.
+    pub(super) fn one_timeout_ago(&self, owner: &str) -> u64 {
+        self.timeouts_ms
+            .get(owner)
+            .map_or(0, |timeout_ms| self.now.ms().saturating_sub(*timeout_ms))
+    }
+
     /// Records that the acquire of a job has failed as not applied.
     pub(crate) fn record_rejected_job(&mut self, owner: &str) {
         self.check_finished(owner);
@@ -34,13 +41,8 @@ impl UserOracle {
 
     /// Checks a client that the log has just queued or granted a lock. Each job has its own owner.
     pub(super) fn check_single_lease(&self, lock: &str, owner: &str) -> Result<(), String> {
-        if !owner.starts_with("job-") {
-            return Ok(());
-        }
-        // An older grant may be a late one, whose release has timed out.
-        let timeout_ms = self.timeouts_ms.get(owner).copied().unwrap_or(u64::MAX);
-        let granted_since = self.now.ms().saturating_sub(timeout_ms);
-        if self.holds.count_leases(lock, owner, granted_since) > 1 {
+        let granted_since = self.one_timeout_ago(owner);
+        if owner.starts_with("job-") && self.holds.count_leases(lock, owner, granted_since) > 1 {
             return Err(format!("calls: {owner} has two leases of {lock}"));
         }
         Ok(())

@@ -78,9 +78,11 @@ impl Holds {
         held.count() + self.waiters.iter().filter(is_its).count()
     }
 
-    /// Returns a lock that the owner holds or waits for.
-    pub(super) fn lock_of(&self, owner: &str) -> Option<&LockName> {
-        let held = self.find(|hold| hold.end.is_none() && hold.holder == owner);
+    /// Returns a lock that the owner waits for, or holds with a recent grant.
+    pub(super) fn lock_of(&self, owner: &str, granted_since: u64) -> Option<&LockName> {
+        let held = self.find(|hold| {
+            hold.started_at >= granted_since && hold.end.is_none() && hold.holder == owner
+        });
         let awaited = self.waiters.iter().find(|(_, waiter)| waiter == owner);
         held.map(|id| &self[id].grant.name).or(awaited.map(|(lock, _)| lock))
     }

@@ -37,16 +37,21 @@ impl UserOracle {
         lock(&self.run_oracle).calm_since < at || self.ordinary_since(at).is_some()
     }
 
-    /// Checks that a job that has finished neither holds a lock nor waits for one.
-    pub(crate) fn check_no_lease(&self, owner: &str) {
-        if let Some(lock) = self.holds.lock_of(owner) {
+    /// Checks that a job whose acquire has failed has no lease, except for a late grant. The release
+    /// of that one starts during the acquire, so it can time out just after it.
+    pub(crate) fn check_failed(&self, owner: &str) {
+        self.check_no_lease(owner, self.one_timeout_ago(owner));
+    }
+
+    fn check_no_lease(&self, owner: &str, granted_since: u64) {
+        if let Some(lock) = self.holds.lock_of(owner, granted_since) {
             self.report(format!("leftover: {owner} has finished, but has a lease of {lock}"));
         }
     }
 
-    /// Like [`Self::check_no_lease`], also for all later entries.
+    /// Checks that a job that has finished neither holds a lock nor waits for one, now or later.
     pub(crate) fn check_finished(&mut self, owner: &str) {
-        self.check_no_lease(owner);
+        self.check_no_lease(owner, 0);
         self.leftovers.finished.insert(owner.to_owned(), self.now.ms());
     }
 
