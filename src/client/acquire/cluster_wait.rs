@@ -263,7 +263,8 @@ impl Client {
         match self.execute(&retry).await {
             // The lock has become free, or one of the copies has acquired it.
             Ok((status, body)) if status.is_success() => Ok((status, body)),
-            // The caller has not asked for this wait, and expects the original rejection.
+            // The caller has not asked for this wait, and expects the original rejection. A 401 or 403
+            // records nothing, so a copy that a node has authenticated earlier can still be granted.
             Ok(_wait_timeout) => Ok(rejection),
             Err(error) => Err(ClientError::Unknown(format!(
                 "the lock was held, but one node did not respond and may still grant this request: {error}"
