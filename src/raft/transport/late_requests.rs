@@ -10,6 +10,9 @@
 //! sender. Their arrival time minus that time is the *transit*: the latency of the link, plus the
 //! unknown offset between the clocks. A request is late if its transit exceeds the usual one.
 //!
+//! Jitter above the tolerance looks like a stall, and costs retries. In rare cases, so many attempts
+//! in a row are late that the request misses its deadline.
+//!
 //! # Encoding
 //!
 //! The time is part of the request id: [`TIMED`], then the milliseconds, then a counter. A release

@@ -96,6 +96,10 @@ impl Conditions {
         self.unsteadiness == Unsteadiness::None
     }
 
+    pub(crate) fn has_jitter(self) -> bool {
+        matches!(self.unsteadiness, Unsteadiness::Jitter(_))
+    }
+
     /// Whether several clients can take turns with reading and writing one key within their deadline.
     pub(crate) fn is_fast(self) -> bool {
         self.step_ms_max() < DEADLINE_MS / 6

@@ -58,6 +58,8 @@ pub(super) struct UserOracle {
     run_oracle: Arc<Mutex<Oracle>>,
     /// Set if the run has these conditions instead of faults.
     ordinary: Option<Conditions>,
+    /// Whether jitter has made a write miss its deadline.
+    has_late_write: bool,
     holds: holds::Holds,
     beliefs: BTreeMap<HoldId, beliefs::Belief>,
     workers: exclusion::Workers,
@@ -104,6 +106,7 @@ impl UserOracle {
             coverage: cluster.common.coverage.clone(),
             run_oracle: Arc::clone(&cluster.common.oracle),
             ordinary,
+            has_late_write: false,
             holds: holds::Holds::default(),
             beliefs: BTreeMap::new(),
             workers: exclusion::Workers::default(),

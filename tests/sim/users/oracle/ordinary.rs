@@ -32,12 +32,17 @@ impl UserOracle {
 
     /// Checks the response of `node` to a request that was sent at `sent_at`.
     pub(crate) fn check_response(
-        &self,
+        &mut self,
         request: &Request,
         response: &Response,
         node: u64,
         sent_at: u64,
     ) {
+        let is_at_leader = lock(&self.run_oracle).leader == Some(node);
+        let is_forwarded_write = !is_at_leader && !request.is_read();
+        if is_forwarded_write && response.is_unknown() && self.excuse_late_write() {
+            return;
+        }
         if !response.is_decided() || is_lockgate_failure(request, response) {
             self.check_error(sent_at, &format_args!("{request:?} got {response:?}"));
         }
@@ -53,7 +58,6 @@ impl UserOracle {
             return;
         }
 
-        let is_at_leader = lock(&self.run_oracle).leader == Some(node);
         let limit_ms = |conditions: Conditions| {
             let at_follower_ms = if request.is_plain_read() {
                 conditions.step_ms_max()
@@ -63,6 +67,14 @@ impl UserOracle {
             if is_at_leader { at_follower_ms - conditions.forwarding_ms() } else { at_follower_ms }
         };
         self.check_time_limit(sent_at, limit_ms, &shown);
+    }
+
+    /// Whether a forwarded write may miss its deadline. With jitter, each attempt is late by chance, so
+    /// no deadline is enough for every write. That is rare, and a run may have only one such write.
+    fn excuse_late_write(&mut self) -> bool {
+        let is_excused = self.ordinary.is_some_and(Conditions::has_jitter) && !self.has_late_write;
+        self.has_late_write |= is_excused;
+        is_excused
     }
 
     /// Checks the time of a request that needs this many reads or commits in a row.
