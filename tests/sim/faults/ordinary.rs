@@ -17,7 +17,7 @@ pub(crate) const START_MS: u64 = 1_500;
 pub(crate) const SETTLED_AT_MS: u64 = 4_000;
 
 /// The deadline of a Redis command, which is the shortest of all protocols.
-const DEADLINE_MS: u64 = 1_800;
+pub(crate) const DEADLINE_MS: u64 = 1_800;
 
 /// The time for the links of the client, for batching, and for the steps of the simulation.
 const OVERHEAD_MS: u64 = 30;

@@ -41,7 +41,9 @@ impl UserOracle {
 
     /// Checks a client that the log has just queued or granted a lock. Each job has its own owner.
     pub(super) fn check_single_lease(&self, lock: &str, owner: &str) -> Result<(), String> {
-        let granted_since = self.one_timeout_ago(owner);
+        // A call that has returned a grant makes no further attempt.
+        let has_returned = self.beliefs.keys().any(|id| self.holds[*id].holder == owner);
+        let granted_since = if has_returned { 0 } else { self.one_timeout_ago(owner) };
         if owner.starts_with("job-") && self.holds.count_leases(lock, owner, granted_since) > 1 {
             return Err(format!("calls: {owner} has two leases of {lock}"));
         }

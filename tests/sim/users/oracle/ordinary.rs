@@ -7,7 +7,7 @@ use oarlock_core::outcome::EndReason;
 
 use super::UserOracle;
 use super::holds::HoldId;
-use crate::faults::ordinary::{Conditions, SETTLED_AT_MS};
+use crate::faults::ordinary::{Conditions, DEADLINE_MS, SETTLED_AT_MS};
 use crate::trace::lock;
 use crate::users::recipes::{
     is_lockgate_failure, is_successful_compare_script, may_wait_for_latch,
@@ -40,7 +40,8 @@ impl UserOracle {
     ) {
         let is_at_leader = lock(&self.run_oracle).leader == Some(node);
         let is_forwarded_write = !is_at_leader && !request.is_read();
-        if is_forwarded_write && response.is_unknown() && self.excuse_late_write() {
+        let has_missed_deadline = !response.is_decided() && self.now.ms() >= sent_at + DEADLINE_MS;
+        if is_forwarded_write && has_missed_deadline && self.excuse_late_write() {
             return;
         }
         if !response.is_decided() || is_lockgate_failure(request, response) {
