@@ -10,8 +10,8 @@
 //! sender. Their arrival time minus that time is the *transit*: the latency of the link, plus the
 //! unknown offset between the clocks. A request is late if its transit exceeds the usual one.
 //!
-//! Jitter above the tolerance looks like a stall, and costs retries. In rare cases, so many attempts
-//! in a row are late that the request misses its deadline.
+//! Jitter above the tolerance looks like a stall, and costs retries. The higher it is, the more
+//! requests miss their deadline because every attempt is late.
 //!
 //! # Encoding
 //!
