@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"time"
 )
 
@@ -303,10 +304,12 @@ func (c *acquireCall) tryAcquire(
 	// The cluster does not record an immediate rejection for deduplication. A slow node could
 	// forward its copy after the lock has become free, and acquire it without anyone knowing.
 	reply, err = c.send(ctx, request.withShortestWait(), c.nodes.hedgeDelay, late)
+	// Only a 409 is final. Other rejections, such as that of an expired credential, record nothing.
+	var confirmation *Refused
 	switch {
 	case err == nil:
 		return reply, nil
-	case errors.As(err, new(*Refused)) && !isInconclusive(err):
+	case errors.As(err, &confirmation) && confirmation.Status == http.StatusConflict && !isInconclusive(err):
 		return nil, rejection
 	}
 	return nil, errorf(ErrUnknown, "lock %s was held, but one node did not respond and may still grant "+

@@ -210,16 +210,20 @@ func Test429AfterAnAmbiguousAttemptIsAnUnknownOutcome(t *testing.T) {
 	})
 }
 
-func Test429WhileConfirmingARejectionIsAnUnknownOutcome(t *testing.T) {
-	broken := newNode(t, func(*received) responder { return cut })
-	good := newNode(t, func(request *received) responder {
-		if request.body["wait_ms"] == nil {
-			return rejects(heldByB)
-		}
-		return rejects(problem("quota-exceeded", 429))
-	})
-	_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
-	wants(t, err, ErrUnknown, "may still grant this request")
+func TestOnly409ConfirmsARejection(t *testing.T) {
+	for kind, status := range map[string]int{"unauthenticated": 401, "forbidden": 403, "quota-exceeded": 429} {
+		t.Run(kind, func(t *testing.T) {
+			broken := newNode(t, func(*received) responder { return cut })
+			good := newNode(t, func(request *received) responder {
+				if request.body["wait_ms"] == nil {
+					return rejects(heldByB)
+				}
+				return rejects(problem(kind, status))
+			})
+			_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
+			wants(t, err, ErrUnknown, "may still grant this request")
+		})
+	}
 }
 
 func TestRejectionWithOutcomeUnknownIsAnUnknownOutcome(t *testing.T) {

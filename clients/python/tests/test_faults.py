@@ -171,12 +171,13 @@ class Calls(WithNodes):
             with self.assertRaises(Refused):
                 client.inspect("a")
 
-    def test_429_while_confirming_a_rejection_is_an_unknown_outcome(self) -> None:
-        replies = iter([HELD, problem("quota-exceeded", 429)])
-        broken = self.node(lambda _: CUT)
-        good = self.node(lambda _: next(replies))
-        with self.assertRaisesRegex(UnknownOutcome, "may still grant this request"):
-            Client([broken.endpoint, good.endpoint]).lock("a").acquire()
+    def test_only_409_confirms_a_rejection(self) -> None:
+        for kind, status in [("unauthenticated", 401), ("forbidden", 403), ("quota-exceeded", 429)]:
+            replies = iter([HELD, problem(kind, status)])
+            broken = self.node(lambda _: CUT)
+            good = self.node(lambda _, replies=replies: next(replies))
+            with self.assertRaisesRegex(UnknownOutcome, "may still grant this request"):
+                Client([broken.endpoint, good.endpoint]).lock("a").acquire()
 
     def test_rejection_with_outcome_unknown_is_an_unknown_outcome(self) -> None:
         node = self.node(lambda _: problem("unauthenticated", 401, "unknown"))

@@ -60,7 +60,9 @@ async function tryAcquire(nodes, request, timeout, caller, hasCopies = false) {
     const { lock } = error.problem;
     const final = withFields(request, { wait_ms: 1 });
     return await nodes.send(final, timeout, { caller: { call: caller.call } }).catch((failure) => {
-      throw failure instanceof Refused && !isInconclusive(failure) ? error : new UnknownOutcome(
+      // Only a 409 is final. Other rejections, such as that of an expired token, record nothing.
+      const isConflict = failure instanceof Refused && Number(failure.problem.status) === 409;
+      throw isConflict && !isInconclusive(failure) ? error : new UnknownOutcome(
         `lock \`${lock}\` was held, but an unresponsive node may still apply the ` +
           `acquire; inspect the lock before you retry (${failure.message})`,
       );

@@ -138,14 +138,14 @@ test("429 after an ambiguous attempt is an unknown outcome", async (t) => {
   });
 });
 
-test("429 while confirming a rejection is an unknown outcome", async (t) => {
-  const broken = await start(t, () => CUT);
-  const good = await start(t, ({ body }) => {
-    return body.wait_ms === 1 ? problem("quota-exceeded", 429) : HELD;
+for (const [type, status] of [["unauthenticated", 401], ["forbidden", 403], ["queue-full", 429]]) {
+  test(`${status} while confirming a rejection is an unknown outcome`, async (t) => {
+    const broken = await start(t, () => CUT);
+    const good = await start(t, ({ body }) => body.wait_ms === 1 ? problem(type, status) : HELD);
+    const client = new Client({ endpoints: [broken.endpoint, good.endpoint] });
+    await assert.rejects(client.acquire("a"), /an unresponsive node may still apply/);
   });
-  const client = new Client({ endpoints: [broken.endpoint, good.endpoint] });
-  await assert.rejects(client.acquire("a"), /an unresponsive node may still apply/);
-});
+}
 
 test("rejection with outcome unknown is an unknown outcome", async (t) => {
   const node = await start(t, () => problem("unauthenticated", 401, { outcome: "unknown" }));

@@ -334,9 +334,9 @@ async fn confirm_rejection(
     match request.send(client, positions).await {
         Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
 
-        // Every rejection except a 429 is final. After a 429, such as for a full queue, the retry
-        // has not queued and its id is not recorded, so the other copy can still be granted.
-        Err(AcquireError { error: ClientError::Refused(problem), .. }) if problem.status != 429 => {
+        // Only a 409 is final. After another rejection, such as for a full queue or an expired
+        // credential, the id is not recorded, so the other copy can still be granted.
+        Err(AcquireError { error: ClientError::Refused(problem), .. }) if problem.status == 409 => {
             WaitEnd::Failed(rejection)
         }
         Err(_) => {

@@ -260,16 +260,18 @@ impl Client {
         let mut retry = ApiRequest::new(Method::POST, request.path, body, RetryPolicy::Hedged);
         retry.may_multiplex = false.into();
 
-        match self.execute(&retry).await {
+        let error = match self.execute(&retry).await {
             // The lock has become free, or one of the copies has acquired it.
-            Ok((status, body)) if status.is_success() => Ok((status, body)),
-            // The caller has not asked for this wait, and expects the original rejection. A 401 or 403
-            // records nothing, so a copy that a node has authenticated earlier can still be granted.
-            Ok(_wait_timeout) => Ok(rejection),
-            Err(error) => Err(ClientError::Unknown(format!(
-                "the lock was held, but one node did not respond and may still grant this request: {error}"
-            ))),
-        }
+            Ok((status, body)) if status.is_success() => return Ok((status, body)),
+            // The caller has not asked for this wait, and expects the original rejection.
+            Ok((StatusCode::CONFLICT, _wait_timeout)) => return Ok(rejection),
+            // Any other rejection, such as that of an expired credential, records nothing.
+            Ok((status, body)) => response_error(status, &body),
+            Err(error) => error,
+        };
+        Err(ClientError::Unknown(format!(
+            "the lock was held, but one node did not respond and may still grant this request: {error}"
+        )))
     }
 
     /// Tries to acquire a free or soon-free lock over the multiplexed connection. A full wait that

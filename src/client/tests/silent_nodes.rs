@@ -379,6 +379,23 @@ async fn rejection_is_finalized_after_ambiguous_attempt() {
 }
 
 #[tokio::test]
+async fn rejected_credential_does_not_finalize_rejection() {
+    const EXPIRED: &str = r#"{"type":"unauthenticated","title":"t","status":401,"detail":"expired","outcome":"not_done"}"#;
+    let torn = Node::start(|_| Reply::HangsUp).await;
+    let good = Node::start(|request| {
+        let waits = request.contains(r#""wait_ms":1"#);
+        if waits { Reply::Json(401, EXPIRED) } else { Reply::Json(409, NO) }
+    });
+    let good = good.await;
+
+    let result = client_of(&[&torn, &good]).acquire("a", request(0)).await;
+    assert!(
+        matches!(&result, Err(ClientError::Unknown(why)) if why.contains("may still grant")),
+        "{result:?}"
+    );
+}
+
+#[tokio::test]
 async fn cancelled_acquire_is_finalized_with_short_wait() {
     let is_first = AtomicBool::new(true);
     let node = Node::start(move |_| {

@@ -13,6 +13,7 @@ mod first_use;
 mod force_release;
 mod gate;
 mod habits;
+mod hedged_rejections;
 mod id_token;
 mod late_grants;
 mod lost_quorum;

@@ -112,6 +112,11 @@ def is_inconclusive(rejected: Refused) -> bool:
     return rejected.problem.get("status") == 429 or rejected.problem.get("outcome") == "unknown"
 
 
+def _confirms_rejection(rejected: Refused) -> bool:
+    """Returns whether the cluster has recorded a rejection. A 401 or 429 records nothing."""
+    return rejected.problem.get("status") == 409 and not is_inconclusive(rejected)
+
+
 def _longer(hedge_delay: float) -> float:
     """Returns the hedging delay that follows an unanswered attempt."""
     return min(hedge_delay * HEDGE_DELAY_GROWTH, HEDGE_DELAY_GROWN_MAX)
@@ -247,7 +252,7 @@ class Nodes:
                 with self._retrying(request.with_wait(SHORTEST_WAIT), call) as state:
                     return await self._send_limited(state, self._slots, spare=call.wait_left)
             except OarlockError as error:
-                if isinstance(error, Refused) and not is_inconclusive(error):
+                if isinstance(error, Refused) and _confirms_rejection(error):
                     raise rejected from None
                 raise UnknownOutcome(
                     "the lock was held, but a node that did not respond may still grant this "

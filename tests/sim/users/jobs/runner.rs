@@ -215,9 +215,7 @@ impl JobRunner {
                 self.check_rejection(job, sent_at, wait);
             }
             Ok(Err(error)) => {
-                let is_inconclusive =
-                    is_unauthenticated(&error) && self.may_hide_earlier_attempt(job, sent_at);
-                if is_not_applied(&error) && !is_inconclusive {
+                if is_not_applied(&error) && !self.may_hide_earlier_attempt(job, &error, sent_at) {
                     self.env.oracle().record_rejected_job(&job.owner);
                 }
                 self.env.oracle().check_error(sent_at, &error);
@@ -241,23 +239,20 @@ impl JobRunner {
         }
     }
 
-    /// Whether the job's JWT may have expired after an attempt whose response a fault has withheld. That
-    /// attempt can hold the lock, although the client returns a 401, or the rejection that it was about
-    /// to make final; see P9.
-    fn may_hide_earlier_attempt(&self, job: &Job, sent_at: u64) -> bool {
+    /// Whether the job's JWT may have expired after an attempt whose response a fault has withheld. The
+    /// client then returns the 401, although that attempt can hold the lock; see P9.
+    fn may_hide_earlier_attempt(&self, job: &Job, error: &ClientError, sent_at: u64) -> bool {
         // A JWT has whole seconds, so it expires up to two of them before it has certainly expired.
         let may_have_expired = job.jwt_expired_at.is_some_and(|at| at <= self.env.now.ms() + 2_000);
-        may_have_expired && !self.env.oracle().is_calm_since(sent_at)
+        let is_unauthenticated =
+            matches!(error, ClientError::Refused(problem) if problem.status == 401);
+        is_unauthenticated && may_have_expired && !self.env.oracle().is_calm_since(sent_at)
     }
 
     /// Checks the result "not available" of an acquire that could wait this long.
     fn check_rejection(&self, job: &Job, sent_at: u64, wait: Duration) {
-        // With a wait, the cluster records the rejection of the first copy.
-        let is_inconclusive = wait.is_zero() && self.may_hide_earlier_attempt(job, sent_at);
         let mut oracle = self.env.oracle();
-        if !is_inconclusive {
-            oracle.record_rejected_job(&job.owner);
-        }
+        oracle.record_rejected_job(&job.owner);
         // The clock of the leader may be faster.
         let wait_end = sent_at + wait.as_millis() as u64 * 99 / 100;
         if self.env.now.ms() < wait_end && oracle.is_calm_since(sent_at) {
@@ -420,10 +415,6 @@ impl JobRunner {
 /// Whether the error says that the lock was not available, and that the acquire had no effect.
 fn is_definite_rejection(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(problem) if problem.status == 409) && is_not_applied(error)
-}
-
-fn is_unauthenticated(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(problem) if problem.status == 401)
 }
 
 impl Job {
