@@ -33,6 +33,9 @@ const INTERVAL_MS: (u64, u64) = (300, 2_000);
 /// The range of the duration of a hiccup. A node notices most of these pauses, and few cause an election.
 const HICCUP_MS: (u64, u64) = (150, 500);
 
+/// The range of the duration of a pause in which an impatient client gives up, retries, and goes on.
+const OUTLASTING_PAUSE_MS: (u64, u64) = (400, 1_200);
+
 /// What aimed faults wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
@@ -47,6 +50,8 @@ enum Obstacle {
     ReceiverPauses,
     /// It pauses only briefly, so that the client still waits for its response afterwards.
     ReceiverHiccups,
+    /// It pauses for a little longer than an impatient client needs for its retry.
+    ReceiverOutlastsClient,
     /// Another node pauses, which may be the leader.
     PeerPauses,
     /// The links from the receiver to its peers stall.
@@ -110,6 +115,12 @@ impl AimedFaults {
         Self { obstacles, ..Self::new(Target::WriteOfUser, random, nodes, coverage) }
     }
 
+    /// Returns faults that only pause the receiver of a write until an impatient client has gone on.
+    pub(super) fn timeouts(random: Random, nodes: &[u64], coverage: &FaultCoverage) -> Self {
+        let obstacles = vec![Obstacle::ReceiverOutlastsClient];
+        Self { obstacles, ..Self::new(Target::WriteOfUser, random, nodes, coverage) }
+    }
+
     /// Draws a fault for a request that was sent to `receiver` now, or for a step that this node
     /// has just taken, unless the last fault is too recent.
     pub(super) fn draw(&mut self, receiver: u64, now: u64) -> Option<(FaultId, Vec<TimedStep>)> {
@@ -120,7 +131,10 @@ impl AimedFaults {
         let obstacle = *random.pick(&self.obstacles);
         let is_delay = matches!(
             obstacle,
-            Obstacle::ReceiverPauses | Obstacle::ReceiverHiccups | Obstacle::LinksStall
+            Obstacle::ReceiverPauses
+                | Obstacle::ReceiverHiccups
+                | Obstacle::ReceiverOutlastsClient
+                | Obstacle::LinksStall
         );
         let is_immediate = random.per_mille(if is_delay { 600 } else { 200 });
         let at = if is_immediate { now } else { now + random.within(1, DELAY_MS_MAX) };
@@ -138,6 +152,11 @@ impl AimedFaults {
                 (away_ms, interval_ms) =
                     (random.within(HICCUP_MS.0, HICCUP_MS.1), interval_ms / 10);
                 (HICCUP, Step::Pause { node: receiver }, Some(Step::Resume { node: receiver }))
+            }
+            Obstacle::ReceiverOutlastsClient => {
+                away_ms = random.within(OUTLASTING_PAUSE_MS.0, OUTLASTING_PAUSE_MS.1);
+                interval_ms /= 10;
+                pause(receiver)
             }
             Obstacle::PeerPauses => pause(*random.pick(&peers)),
             Obstacle::LinksStall => cut(peers.iter().map(|peer| (receiver, *peer)).collect()),

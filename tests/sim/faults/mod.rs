@@ -305,6 +305,10 @@ pub(crate) fn plan(
         plan.aimed = Some(AimedFaults::hiccups(random.fork(), nodes, coverage));
         return plan;
     }
+    if users.is_some_and(|users| users.has(UserKind::Impatient)) {
+        plan.aimed = Some(AimedFaults::timeouts(random.fork(), nodes, coverage));
+        return plan;
+    }
 
     if users.is_some() && random.per_mille(AIMED_AT_WRITES_PER_MILLE) {
         plan.aimed = Some(AimedFaults::new(Target::WriteOfUser, random.fork(), nodes, coverage));

@@ -13,6 +13,9 @@ const PATIENT_TIMEOUT_MS: u64 = 30_000;
 /// The timeouts of clients beside a crowd. A plain write is faster, and one in the crowd is slower.
 const CROWD_TIMEOUTS_MS: [u64; 2] = [300, 500];
 
+/// The timeout of impatient clients. It is short, so that several retries fit into one pause of a node.
+const IMPATIENT_TIMEOUT_MS: u64 = 100;
+
 /// The probabilities, per mille, with which a client half-closes its connection after a request.
 const HALF_CLOSE_RATES: [u64; 4] = [0, 0, 200, 700];
 const PIPE_HALF_CLOSE_RATE: u64 = 800;
@@ -50,11 +53,17 @@ pub(crate) enum UserKind {
     /// The only faults are short stalls of the node that is about to read a write. That node takes the
     /// half-close for a disconnect, but the client still reads the response, which has to be true.
     Pipes,
+    /// Hasty pollers that release by name, and writers. They and all other clients with one address
+    /// have a short timeout.
+    ///
+    /// The only faults are pauses of the node that is about to read a write by name. The client gives
+    /// up and retries at another node, so the first copy meets a later grant or version.
+    Impatient,
 }
 
 impl UserKind {
     /// The kinds from which a seed chooses. Those with the most variants are listed more often.
-    const WEIGHTED: [Self; 13] = [
+    const WEIGHTED: [Self; 14] = [
         Self::Jobs,
         Self::Jobs,
         Self::Jobs,
@@ -68,6 +77,7 @@ impl UserKind {
         Self::Crowd,
         Self::Overwriters,
         Self::Pipes,
+        Self::Impatient,
     ];
 
     /// The kinds that expect no error under ordinary conditions.
@@ -99,21 +109,25 @@ impl UserMix {
             kinds.retain(|kind| match kind {
                 UserKind::PatientJobs => random.per_mille(PATIENT_JOBS_PER_MILLE),
                 UserKind::Visitors | UserKind::Overwriters => random.per_mille(400),
-                UserKind::Crowd | UserKind::Pipes => false,
+                UserKind::Crowd | UserKind::Pipes | UserKind::Impatient => false,
                 UserKind::Jobs | UserKind::Pollers | UserKind::Writers | UserKind::Scripts => true,
             });
         }
-        // A crowd needs clients that give up.
-        if kinds.contains(&UserKind::Crowd) {
-            kinds.retain(|kind| *kind != UserKind::Pipes);
+        // Each of these kinds sets the timeouts and the faults of the run, so only one of them stays.
+        let special_kinds = [UserKind::Crowd, UserKind::Pipes, UserKind::Impatient];
+        if let Some(first) = special_kinds.into_iter().find(|kind| kinds.contains(kind)) {
+            kinds.retain(|kind| *kind == first || !special_kinds.contains(kind));
         }
 
         let auth_required = kinds.contains(&UserKind::Visitors) || random.per_mille(250);
         let has_pipes = kinds.contains(&UserKind::Pipes);
+        let is_impatient = kinds.contains(&UserKind::Impatient);
         let timeouts_ms = if kinds.contains(&UserKind::Crowd) {
             CROWD_TIMEOUTS_MS.to_vec()
         } else if has_pipes {
             vec![PATIENT_TIMEOUT_MS]
+        } else if is_impatient {
+            vec![IMPATIENT_TIMEOUT_MS]
         } else {
             breadth.choose(random, &TIMEOUTS_MS)
         };
@@ -126,7 +140,8 @@ impl UserMix {
             kinds,
             auth_required,
             has_foreign_cluster,
-            aims_at_any_write: has_pipes || random.per_mille(ANY_WRITE_PER_MILLE),
+            aims_at_any_write: has_pipes
+                || (!is_impatient && random.per_mille(ANY_WRITE_PER_MILLE)),
             has_large_values: breadth == Breadth::Narrow
                 && random.per_mille(LARGE_VALUES_PER_MILLE),
             ordinary: None,

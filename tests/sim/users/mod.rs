@@ -177,7 +177,8 @@ impl Users {
         let job_processes = job_processes.collect();
 
         // Without other clients, the aimed faults would have no target.
-        let aims_at_jobs = mix.aims_at_any_write || !mix.has(UserKind::Pollers);
+        let has_pollers = mix.has(UserKind::Pollers) || mix.has(UserKind::Impatient);
+        let aims_at_jobs = mix.aims_at_any_write || !has_pollers;
         // Jobs never half-close a connection.
         let aims_at_jobs = aims_at_jobs && !mix.has(UserKind::Pipes);
         let foreign_cluster = None;
@@ -206,16 +207,20 @@ impl Users {
             let visitors = Visitors::new(admin, visitor, subscriber, self.random.fork());
             self.scripts.spawn(visitors.run());
         }
+        let is_impatient = mix.has(UserKind::Impatient);
+        let is_hasty = is_impatient || self.random.per_mille(HASTY_PER_MILLE);
         if mix.has(UserKind::Crowd) {
             for _ in 0..CROWD_SIZE {
                 let member = crowd::increment(self.connection());
                 self.scripts.spawn(member);
             }
-            self.start_pollers(&[Recipe::CacheAdd, Recipe::Spring]);
+            self.start_pollers(&[Recipe::CacheAdd, Recipe::Spring], is_hasty);
+        } else if is_impatient {
+            self.start_pollers(&Recipe::WITH_RELEASE_BY_NAME, is_hasty);
         } else if mix.has(UserKind::Pollers) {
-            self.start_pollers(&Recipe::ALL);
+            self.start_pollers(&Recipe::ALL, is_hasty);
         } else if mix.has(UserKind::Pipes) {
-            self.start_pollers(&[Recipe::RedisPy, Recipe::Spring]);
+            self.start_pollers(&[Recipe::RedisPy, Recipe::Spring], is_hasty);
         }
         if mix.has(UserKind::Scripts) {
             for number in 0..self.random.within(1, 4) {
@@ -229,14 +234,13 @@ impl Users {
                 self.scripts.spawn(overwriter);
             }
         }
-        if mix.has(UserKind::Writers) {
+        if mix.has(UserKind::Writers) || is_impatient {
             self.start_writers();
         }
     }
 
-    fn start_pollers(&mut self, recipes: &[Recipe]) {
+    fn start_pollers(&mut self, recipes: &[Recipe], is_hasty: bool) {
         // A few recipes in quick succession have more grants and releases for a fault to hit.
-        let is_hasty = self.random.per_mille(HASTY_PER_MILLE);
         let recipes = if is_hasty {
             Breadth::Narrow.choose(&mut self.random, recipes)
         } else {

@@ -66,6 +66,10 @@ impl Recipe {
         Self::Curl,
     ];
 
+    /// The recipes that have a [`Self::release_by_name`].
+    pub(super) const WITH_RELEASE_BY_NAME: [Self; 6] =
+        [Self::Spring, Self::CacheAdd, Self::Pipeline, Self::Huey, Self::Terraform, Self::Curl];
+
     /// Returns the name of the lock, without the prefix of its protocol.
     pub(super) fn lock(self) -> String {
         format!("work-{self:?}").to_lowercase()
