@@ -10,6 +10,7 @@ mod named;
 mod options;
 mod outcome;
 mod probe;
+mod rollbacks;
 mod sessions;
 mod ticks;
 mod watcher;

@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use super::ClientEnv;
 use super::options::OptionRates;
 use super::outcome::outcome;
+use super::rollbacks::ROLLBACK_LOCK;
 use super::work::{Client, REQUEST_TIMEOUT};
 use crate::invariants::joins::{ENCLOSING_KEY, JOB_LOCK, POOL};
 use crate::invariants::{ByName, HOLDER_TTL_MS, KIND_KEY, NAMED, Observation};
@@ -155,7 +156,8 @@ impl Client {
 /// Acquires all locks that named holders use. After healing they must become free, because every
 /// holder expires.
 pub(crate) async fn probe_by_name(env: ClientEnv, mut random: Random) {
-    let locks = [LOCKS[0], LOCKS[1], POOL[0], POOL[1], JOB_LOCK, BRIEF_LOCK, "state"];
+    let locks =
+        [LOCKS[0], LOCKS[1], POOL[0], POOL[1], JOB_LOCK, BRIEF_LOCK, ROLLBACK_LOCK, "state"];
     let acquire = request("probe", persistent(false), &locks, Mode::Exclusive, 20_000, &mut random);
     let node = *random.pick(&env.nodes);
     let call = RpcRequest::Propose(acquire.into());

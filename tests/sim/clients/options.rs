@@ -64,19 +64,16 @@ impl OptionRates {
         if has_one_lock && mode == Mode::Exclusive && random.per_mille(self.build) {
             add_build(acquire, name, self.pipelines, now_ms, random);
         }
-        let reason = Reason::new("outage").expect("the reason is valid");
         if has_one_lock && random.per_mille(self.take_over) {
             let reopens_immediately = random.per_mille(500);
             acquire.extras_mut().take_over =
-                Some(TakeOver { reason: reason.clone(), reopens_immediately });
+                Some(TakeOver { reason: reason(), reopens_immediately });
         }
 
         // A waiting kept lease takes its options and its metadata from its latest request.
-        let overrides = random.per_mille(self.overrides);
-        note(acquire, OVERRIDE_KEY, overrides);
+        set_override(acquire, random.per_mille(self.overrides));
         let is_kept = acquire.lifetime == LeaseLifetime::Forever;
         let options = &mut acquire.extras_mut().options;
-        options.bypass = overrides.then(|| Box::new(FreezeBypass::All(reason)));
         if random.per_mille(self.priority) {
             let priority = Priority::try_from(random.within(1, 4) as u8);
             options.priority = priority.expect("the priority is valid");
@@ -86,6 +83,20 @@ impl OptionRates {
             options.max_hold = Some(MaxHold::new(1_000).expect("the maximum hold time is valid"));
         }
     }
+}
+
+fn reason() -> Reason {
+    Reason::new("outage").expect("the reason is valid")
+}
+
+pub(super) fn set_override(acquire: &mut Acquire, overrides: bool) {
+    acquire.extras_mut().options.bypass = overrides.then(|| Box::new(FreezeBypass::All(reason())));
+    note(acquire, OVERRIDE_KEY, overrides);
+}
+
+pub(super) fn set_build(acquire: &mut Acquire, build: u64) {
+    acquire.extras_mut().options.build = Some(build);
+    note(acquire, BUILD_KEY, build);
 }
 
 fn add_lock_delay(acquire: &mut Acquire, delay_ms: u64) {
@@ -113,9 +124,7 @@ fn add_build(
         random.within(0, pipelines as u64) as usize
     };
 
-    let build = index as u64 * 1_000 + now_ms / 1_000 + random.within(0, 5);
-    acquire.extras_mut().options.build = Some(build);
-    note(acquire, BUILD_KEY, build);
+    set_build(acquire, index as u64 * 1_000 + now_ms / 1_000 + random.within(0, 5));
     if let Some(pipeline) = PIPELINES[index] {
         acquire.extras_mut().options.pipeline =
             Some(Pipeline::new(pipeline).expect("the pipeline is valid"));

@@ -34,11 +34,17 @@ enum ClientKind {
     NamedHolders,
     ScheduledJob,
     Migrations,
+    Rollbacks,
 }
 
 impl ClientKind {
-    const ALL: [Self; 4] =
-        [Self::Anonymous, Self::NamedHolders, Self::ScheduledJob, Self::Migrations];
+    const ALL: [Self; 5] = [
+        Self::Anonymous,
+        Self::NamedHolders,
+        Self::ScheduledJob,
+        Self::Migrations,
+        Self::Rollbacks,
+    ];
 }
 
 pub(crate) struct ServiceClients {
@@ -102,6 +108,9 @@ impl ServiceClients {
                 }
                 ClientKind::Migrations => {
                     tasks.push(runtime.spawn(client(client_count + 2).run_migrations()));
+                }
+                ClientKind::Rollbacks => {
+                    tasks.push(runtime.spawn(client(client_count + 3).run_rollbacks()));
                 }
             }
         }
