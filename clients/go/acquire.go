@@ -304,16 +304,28 @@ func (c *acquireCall) tryAcquire(
 	// The cluster does not record an immediate rejection for deduplication. A slow node could
 	// forward its copy after the lock has become free, and acquire it without anyone knowing.
 	reply, err = c.send(ctx, request.withShortestWait(), c.nodes.hedgeDelay, late)
-	// Only a 409 is final. Other rejections, such as that of an expired credential, record nothing.
-	var confirmation *Refused
 	switch {
 	case err == nil:
 		return reply, nil
-	case errors.As(err, &confirmation) && confirmation.Status == http.StatusConflict && !isInconclusive(err):
+	case confirmsRejection(err):
 		return nil, rejection
 	}
 	return nil, errorf(ErrUnknown, "lock %s was held, but one node did not respond and may still grant "+
 		"this request: %v", spec.names(), err)
+}
+
+// confirmsRejection reports whether the cluster has decided on the lock. Any other rejection, such
+// as that of an expired credential, does not stop a copy of the request.
+func confirmsRejection(err error) bool {
+	var rejection *Refused
+	if !errors.As(err, &rejection) || isInconclusive(err) {
+		return false
+	}
+	switch rejection.Status {
+	case http.StatusConflict, http.StatusGone, http.StatusPreconditionFailed:
+		return true
+	}
+	return false
 }
 
 func (a *acquisition) recordEvent(event queueEvent) {

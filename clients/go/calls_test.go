@@ -210,7 +210,7 @@ func Test429AfterAnAmbiguousAttemptIsAnUnknownOutcome(t *testing.T) {
 	})
 }
 
-func TestOnly409ConfirmsARejection(t *testing.T) {
+func TestRejectedCredentialOrQuotaConfirmsNoRejection(t *testing.T) {
 	for kind, status := range map[string]int{"unauthenticated": 401, "forbidden": 403, "quota-exceeded": 429} {
 		t.Run(kind, func(t *testing.T) {
 			broken := newNode(t, func(*received) responder { return cut })
@@ -222,6 +222,22 @@ func TestOnly409ConfirmsARejection(t *testing.T) {
 			})
 			_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
 			wants(t, err, ErrUnknown, "may still grant this request")
+		})
+	}
+}
+
+func TestDecisionOnTheLockConfirmsARejection(t *testing.T) {
+	for kind, status := range map[string]int{"wait-timeout": 409, "lease-gone": 410, "superseded": 412} {
+		t.Run(kind, func(t *testing.T) {
+			broken := newNode(t, func(*received) responder { return cut })
+			good := newNode(t, func(request *received) responder {
+				if request.body["wait_ms"] == nil {
+					return rejects(heldByB)
+				}
+				return rejects(problem(kind, status))
+			})
+			_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
+			wants(t, err, ErrHeld, "")
 		})
 	}
 }

@@ -171,12 +171,20 @@ class Calls(WithNodes):
             with self.assertRaises(Refused):
                 client.inspect("a")
 
-    def test_only_409_confirms_a_rejection(self) -> None:
+    def test_rejected_credential_or_quota_confirms_no_rejection(self) -> None:
         for kind, status in [("unauthenticated", 401), ("forbidden", 403), ("quota-exceeded", 429)]:
             replies = iter([HELD, problem(kind, status)])
             broken = self.node(lambda _: CUT)
             good = self.node(lambda _, replies=replies: next(replies))
             with self.assertRaisesRegex(UnknownOutcome, "may still grant this request"):
+                Client([broken.endpoint, good.endpoint]).lock("a").acquire()
+
+    def test_decision_on_the_lock_confirms_a_rejection(self) -> None:
+        for kind, status in [("wait-timeout", 409), ("lease-gone", 410), ("superseded", 412)]:
+            replies = iter([HELD, problem(kind, status)])
+            broken = self.node(lambda _: CUT)
+            good = self.node(lambda _, replies=replies: next(replies))
+            with self.assertRaises(LockHeld):
                 Client([broken.endpoint, good.endpoint]).lock("a").acquire()
 
     def test_rejection_with_outcome_unknown_is_an_unknown_outcome(self) -> None:

@@ -147,6 +147,15 @@ for (const [type, status] of [["unauthenticated", 401], ["forbidden", 403], ["qu
   });
 }
 
+for (const [type, status] of [["wait-timeout", 409], ["lease-gone", 410], ["superseded", 412]]) {
+  test(`${status} confirms a rejection`, async (t) => {
+    const broken = await start(t, () => CUT);
+    const good = await start(t, ({ body }) => body.wait_ms === 1 ? problem(type, status) : HELD);
+    const client = new Client({ endpoints: [broken.endpoint, good.endpoint] });
+    await assert.rejects(client.acquire("a"), LockHeld);
+  });
+}
+
 test("rejection with outcome unknown is an unknown outcome", async (t) => {
   const node = await start(t, () => problem("unauthenticated", 401, { outcome: "unknown" }));
   await assert.rejects(new Client({ endpoints: node.endpoint }).acquire("a"), UnknownOutcome);

@@ -334,15 +334,19 @@ async fn confirm_rejection(
     match request.send(client, positions).await {
         Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
 
-        // Only a 409 is final. After another rejection, such as for a full queue or an expired
-        // credential, the id is not recorded, so the other copy can still be granted.
-        Err(AcquireError { error: ClientError::Refused(problem), .. }) if problem.status == 409 => {
+        // The cluster has decided on the lock. Any other rejection, such as for a full queue or an
+        // expired credential, does not stop the other copy.
+        Err(AcquireError { error: ClientError::Refused(problem), .. })
+            if matches!(problem.status, 409 | 410 | 412) =>
+        {
             WaitEnd::Failed(rejection)
         }
-        Err(_) => {
-            let reason =
-                "the lock was held, but one node did not respond and may still grant this request";
-            WaitEnd::Failed(ClientError::Unknown(reason.to_owned()).into())
+        Err(AcquireError { error, .. }) => {
+            let reason = format!(
+                "the lock was held, but one node did not respond and may still grant this request: \
+                 {error}"
+            );
+            WaitEnd::Failed(ClientError::Unknown(reason).into())
         }
     }
 }

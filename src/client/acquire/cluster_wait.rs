@@ -263,9 +263,12 @@ impl Client {
         let error = match self.execute(&retry).await {
             // The lock has become free, or one of the copies has acquired it.
             Ok((status, body)) if status.is_success() => return Ok((status, body)),
-            // The caller has not asked for this wait, and expects the original rejection.
-            Ok((StatusCode::CONFLICT, _wait_timeout)) => return Ok(rejection),
-            // Any other rejection, such as that of an expired credential, records nothing.
+            // The cluster has decided on the lock. The caller has not asked for this wait, and
+            // expects the original rejection.
+            Ok((StatusCode::CONFLICT | StatusCode::GONE | StatusCode::PRECONDITION_FAILED, _)) => {
+                return Ok(rejection);
+            }
+            // Any other rejection, such as that of an expired credential, does not stop a copy.
             Ok((status, body)) => response_error(status, &body),
             Err(error) => error,
         };

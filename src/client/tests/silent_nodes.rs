@@ -356,7 +356,11 @@ async fn wait_fails_over_when_stream_stalls() {
 async fn rejection_is_finalized_after_ambiguous_attempt() {
     const OVER: &str =
         r#"{"type":"wait-timeout","title":"t","status":409,"detail":"over","outcome":"not_done"}"#;
-    for (status, answer) in [(409, OVER), (200, GRANT)] {
+    const GONE: &str =
+        r#"{"type":"lease-gone","title":"t","status":410,"detail":"gone","outcome":"not_done"}"#;
+    const OLD: &str =
+        r#"{"type":"superseded","title":"t","status":412,"detail":"old","outcome":"not_done"}"#;
+    for (status, answer) in [(409, OVER), (410, GONE), (412, OLD), (200, GRANT)] {
         // The first node may have forwarded the request before it failed. The second rejects its
         // copy before that one arrives.
         let torn = Node::start(|_| Reply::HangsUp).await;
@@ -367,9 +371,7 @@ async fn rejection_is_finalized_after_ambiguous_attempt() {
         let good = good.await;
         match client_of(&[&torn, &good]).acquire("a", request(0)).await {
             Ok((lease, _)) => assert_eq!((status, lease.token), (200, 7)),
-            Err(ClientError::Refused(why)) => {
-                assert_eq!((status, why.kind.as_str()), (409, "lock-held"));
-            }
+            Err(ClientError::Refused(why)) if status != 200 => assert_eq!(why.kind, "lock-held"),
             lost => panic!("{lost:?}"),
         }
         let received = good.received();

@@ -38,9 +38,11 @@ async fn start_node(status: StatusCode, kind: &'static str) -> String {
 }
 
 #[tokio::test]
-async fn only_409_confirms_a_rejection() {
+async fn only_a_decision_on_the_lock_confirms_a_rejection() {
     for (status, kind, exit_code) in [
         (StatusCode::CONFLICT, "wait-timeout", 75),
+        (StatusCode::GONE, "lease-gone", 75),
+        (StatusCode::PRECONDITION_FAILED, "superseded", 75),
         (StatusCode::UNAUTHORIZED, "unauthenticated", 69),
         (StatusCode::FORBIDDEN, "forbidden", 69),
         (StatusCode::TOO_MANY_REQUESTS, "queue-full", 69),

@@ -113,8 +113,8 @@ def is_inconclusive(rejected: Refused) -> bool:
 
 
 def _confirms_rejection(rejected: Refused) -> bool:
-    """Returns whether the cluster has recorded a rejection. A 401 or 429 records nothing."""
-    return rejected.problem.get("status") == 409 and not is_inconclusive(rejected)
+    """Returns whether the cluster has decided on the lock. A 401 or 429 does not stop a copy."""
+    return rejected.problem.get("status") in (409, 410, 412) and not is_inconclusive(rejected)
 
 
 def _longer(hedge_delay: float) -> float:
