@@ -56,8 +56,8 @@ pub(crate) enum UserKind {
     /// Hasty pollers that release by name, and writers. They and all other clients with one address
     /// have a short timeout.
     ///
-    /// The only faults are pauses of the node that is about to read a write by name. The client gives
-    /// up and retries at another node, so the first copy meets a later grant or version.
+    /// Instead of planned faults, the node that is about to read a write by name pauses. The client
+    /// gives up and retries at another node, so the first copy meets a later grant or version.
     Impatient,
 }
 

@@ -39,9 +39,10 @@ impl UserOracle {
         sent_at: u64,
     ) {
         let is_at_leader = lock(&self.run_oracle).leader == Some(node);
-        let is_forwarded_write = !is_at_leader && !request.is_read();
+        let is_redis_write = matches!(request, Request::Redis(_)) && !request.is_read();
+        let is_forwarded_write = is_redis_write && !is_at_leader && !request.may_block();
         let has_missed_deadline = !response.is_decided() && self.now.ms() >= sent_at + DEADLINE_MS;
-        if is_forwarded_write && has_missed_deadline && self.excuse_late_write() {
+        if is_forwarded_write && has_missed_deadline && self.excuse_late_write(sent_at) {
             return;
         }
         if !response.is_decided() || is_lockgate_failure(request, response) {
@@ -70,10 +71,11 @@ impl UserOracle {
         self.check_time_limit(sent_at, limit_ms, &shown);
     }
 
-    /// Whether a forwarded write may miss its deadline. With jitter, each attempt is late by chance, so
-    /// no deadline is enough for every write. That is rare, and a run may have only one such write.
-    fn excuse_late_write(&mut self) -> bool {
-        let is_excused = self.ordinary.is_some_and(Conditions::has_jitter) && !self.has_late_write;
+    /// Whether a forwarded Redis write may miss its deadline. With jitter, each attempt is late by
+    /// chance, so no deadline is enough for every write. That is rare, and a run may have only one.
+    fn excuse_late_write(&mut self, sent_at: u64) -> bool {
+        let has_jitter = self.ordinary_since(sent_at).is_some_and(Conditions::has_jitter);
+        let is_excused = has_jitter && !self.has_late_write;
         self.has_late_write |= is_excused;
         is_excused
     }
