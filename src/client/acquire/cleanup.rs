@@ -100,8 +100,9 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
         route: Route,
         copy_request: F,
     ) -> Self {
-        // An application that supplied the id may retry, so its request is never cleaned up.
-        let is_disarmed = id_source == IdSource::Application;
+        // An application that supplied the id may retry, so its request is never cleaned up. A
+        // persistent lease may stem from an earlier request, so it must not be released.
+        let is_disarmed = matches!(id_source, IdSource::Application | IdSource::Holder);
         let client =
             if is_disarmed { Cow::Borrowed(client) } else { Cow::Owned(client.tracking_copies()) };
         Self { client, copy_request, route, queued_leases: Mutex::default(), is_disarmed }

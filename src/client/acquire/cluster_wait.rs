@@ -203,7 +203,6 @@ impl Client {
         generation: &mut u64,
     ) -> Result<RawResponse, ClientError> {
         let mut request = ApiRequest::new(Method::POST, path, body, RetryPolicy::Hedged);
-        let has_new_id = id_source == IdSource::Generated;
 
         if wait.is_zero() {
             // Hedging sends copies to several nodes, and a delayed copy could acquire the lock
@@ -211,7 +210,8 @@ impl Client {
             // remember the id as rejected. An application that supplied the id may retry with it,
             // so this is done only for a generated id.
             let (response, has_other_copies) = self.send_hedged(&request).await?;
-            if has_other_copies && has_new_id && is_held_or_frozen(&response) {
+            let has_generated_id = matches!(id_source, IdSource::Generated | IdSource::Holder);
+            if has_other_copies && has_generated_id && is_held_or_frozen(&response) {
                 return Box::pin(self.finalize_rejection(&request, response)).await;
             }
             return Ok(response);
@@ -229,7 +229,7 @@ impl Client {
         // helps only if the lock is free soon. That is unlikely after a long wait, and for a retry,
         // which may be queued already.
         request.waits_briefly = true;
-        if has_new_id
+        if id_source == IdSource::Generated
             && self.nodes.last_wait_ms.load(Relaxed) < LONG_WAIT_MS
             && let Some(response) =
                 self.try_fast_path(&request, &hedge_config, &mut attempt_log).await

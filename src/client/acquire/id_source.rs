@@ -13,6 +13,9 @@ use crate::wire::Lease;
 pub(crate) enum IdSource {
     /// Generated for this call, so no earlier request has it.
     Generated,
+    /// Generated for the persistent leases of a named holder, which an earlier request may have
+    /// queued or acquired.
+    Holder,
     /// Supplied by the application. The request may be a retry, and may be retried later.
     Application,
     /// That of a cancelled acquire, which is sent again to learn its lease ids.
@@ -35,7 +38,9 @@ impl IdSource {
     pub(crate) fn lease_deadline(self, sent_at: Duration, lease: &Lease) -> Trust {
         match self {
             Self::Generated => Trust::of_grant(sent_at, lease),
-            Self::Application | Self::Cleanup | Self::Resend => Trust::of_retry(sent_at, lease),
+            Self::Holder | Self::Application | Self::Cleanup | Self::Resend => {
+                Trust::of_retry(sent_at, lease)
+            }
         }
     }
 }
@@ -54,7 +59,8 @@ mod tests {
         let ttl_ends_at = Some(sent_at + Duration::from_secs(10));
 
         assert!(IdSource::Generated.lease_deadline(sent_at, &lease).until() > ttl_ends_at);
-        for source in [IdSource::Application, IdSource::Cleanup, IdSource::Resend] {
+        for source in [IdSource::Holder, IdSource::Application, IdSource::Cleanup, IdSource::Resend]
+        {
             assert!(source.lease_deadline(sent_at, &lease).until() < ttl_ends_at, "{source:?}");
         }
     }

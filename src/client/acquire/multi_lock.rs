@@ -79,11 +79,9 @@ impl Client {
         request.request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
         // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
-        // It may stem from an earlier request, so cancellation must not release it.
-        // `IdSource::Application` turns the cleanup off.
         let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
-        if is_persistent {
-            id_source = IdSource::Application;
+        if is_persistent && id_source == IdSource::Generated {
+            id_source = IdSource::Holder;
         }
 
         // A success or a definite failure disarms `pending`.
@@ -136,9 +134,8 @@ impl Client {
 
         // The local deadline is the send time plus the time in the queue plus the TTL. A named
         // holder may have been queued by an earlier request, so its queue time must not count.
-        // The deadline for `IdSource::Application` leaves it out, as it does for any retry.
-        let id_source =
-            if request.terms.holder.is_some() { IdSource::Application } else { id_source };
+        // The deadline for `IdSource::Holder` leaves it out, as it does for any retry.
+        let id_source = if request.terms.holder.is_some() { IdSource::Holder } else { id_source };
         let deadlines = granted.leases.iter().map(|lease| id_source.lease_deadline(sent_at, lease));
 
         // The caller needs all locks, so it can rely on them only until the first one expires.

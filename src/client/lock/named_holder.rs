@@ -141,14 +141,12 @@ impl HolderClient {
 
         // A request that drops out of the queue during an outage is queued again. Not so with the
         // caller's own id: the ended lease may then be the result of an earlier call.
-        let mut may_queue_again = request.request.request_id.is_none();
+        let has_callers_id = request.request.request_id.is_some();
+        let mut may_queue_again = !has_callers_id;
         let mut request = self.with_holder_name(request);
         request.request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
-        // `Application` marks a request as a possible retry. That applies even to a generated id,
-        // because an earlier request may have queued the holder. The time in the queue may then
-        // predate this request, and must not extend the local deadline.
-        let mut id_source = IdSource::Application;
+        let mut id_source = if has_callers_id { IdSource::Application } else { IdSource::Holder };
         let mut had_late_grant = false;
 
         loop {
@@ -173,7 +171,7 @@ impl HolderClient {
             let result = timeout(resend_after, acquiring).await;
             // After a timeout, the node may still count the old wait toward the quota. `Resend`
             // makes the next request retry that rejection.
-            id_source = if result.is_ok() { IdSource::Application } else { IdSource::Resend };
+            id_source = if result.is_ok() { IdSource::Holder } else { IdSource::Resend };
             match result {
                 Ok(Ok((granted, trust))) => {
                     match client.confirm_unguarded_grant(&granted.leases, trust).await {

@@ -37,6 +37,12 @@ async fn start_node(status: StatusCode, kind: &'static str) -> String {
     address
 }
 
+fn oarlock(node: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.env_clear().args(["--endpoints", node, "--timeout", "2m"]);
+    command
+}
+
 #[tokio::test]
 async fn only_a_decision_on_the_lock_confirms_a_rejection() {
     for (status, kind, exit_code) in [
@@ -48,11 +54,21 @@ async fn only_a_decision_on_the_lock_confirms_a_rejection() {
         (StatusCode::TOO_MANY_REQUESTS, "queue-full", 69),
     ] {
         let node = start_node(status, kind).await;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-        command.env_clear().args(["--endpoints", &node, "--timeout", "2m"]);
+        let mut command = oarlock(&node);
         command.args(["run", "--wait", "0s", "a", "--", "/usr/bin/true"]);
 
         let output = command.output().await.expect("the command runs");
         assert_eq!(output.status.code(), Some(exit_code), "{kind}: {}", text(&output.stderr));
+    }
+}
+
+#[tokio::test]
+async fn rejection_of_a_persistent_lock_is_confirmed() {
+    for arguments in [["lock", "a", "--for", "8h"], ["acquire", "a", "--as", "release-1"]] {
+        let node = start_node(StatusCode::UNAUTHORIZED, "unauthenticated").await;
+        let output = oarlock(&node).args(arguments).output().await.expect("the command runs");
+
+        let message = text(&output.stderr);
+        assert!(message.contains("may still grant this request"), "{arguments:?}: {message}");
     }
 }
