@@ -61,8 +61,8 @@ async function tryAcquire(nodes, request, timeout, caller, hasCopies = false) {
     const final = withFields(request, { wait_ms: 1 });
     return await nodes.send(final, timeout, { caller: { call: caller.call } }).catch((failure) => {
       // Any other rejection, such as that of an expired token, does not stop a copy.
-      const isDecision =
-        failure instanceof Refused && [409, 410, 412].includes(Number(failure.problem.status));
+      const isDecision = failure instanceof Refused &&
+        [409, 410, 412].includes(Number(failure.problem.status));
       throw isDecision && !isInconclusive(failure) ? error : new UnknownOutcome(
         `lock \`${lock}\` was held, but an unresponsive node may still apply the ` +
           `acquire; inspect the lock before you retry (${failure.message})`,
