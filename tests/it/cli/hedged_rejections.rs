@@ -64,11 +64,12 @@ async fn only_a_decision_on_the_lock_confirms_a_rejection() {
 
 #[tokio::test]
 async fn rejection_of_a_persistent_lock_is_confirmed() {
-    for arguments in [["lock", "a", "--for", "8h"], ["acquire", "a", "--as", "release-1"]] {
+    for arguments in ["lock a --for 8h --reason demo", "acquire a --as release-1"] {
         let node = start_node(StatusCode::UNAUTHORIZED, "unauthenticated").await;
-        let output = oarlock(&node).args(arguments).output().await.expect("the command runs");
+        let output =
+            oarlock(&node).args(arguments.split(' ')).output().await.expect("the command runs");
 
         let message = text(&output.stderr);
-        assert!(message.contains("may still grant this request"), "{arguments:?}: {message}");
+        assert!(message.contains("may still grant this request"), "{arguments}: {message}");
     }
 }
