@@ -131,11 +131,12 @@ impl Cluster {
         if self.roster.spares.is_empty() {
             return;
         }
+        // An early fault can delay the bootstrap. There is then no cluster to join yet.
+        let identity = self.nodes.values().find_map(|node| node.hardware.identity());
+        let Some(Identity { cluster_id, mut members, .. }) = identity else { return };
+
         self.roster.began = true;
         let spare = self.roster.spares.remove(0);
-        let mut identities = self.nodes.values().filter_map(|node| node.hardware.identity());
-        let Identity { cluster_id, mut members, .. } =
-            identities.next().expect("the cluster has an identity");
         members.push((spare, spare_member(spare)));
         let identity =
             Identity { cluster_id, node_id: spare, members, joined: false, invited: true };
