@@ -13,6 +13,8 @@ from typing import Any
 from .clock import now
 
 JSON, PROBLEM, STREAM = "application/json", "application/problem+json", "text/event-stream"
+#: The remaining time after a renewal, which is the default TTL of the scenarios.
+RENEWED_TTL_MS = 30_000
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,11 @@ class Request:
     def is_acquire(self) -> bool:
         """Whether the client requests a lock."""
         return self.method == "POST" and self.path.startswith("/v1/locks")
+
+    @property
+    def is_renewal(self) -> bool:
+        """Whether the client renews a lease. It may do so right after the grant, to align its renewals."""
+        return self.path.startswith("/v1/leases/") and self.path.endswith("/renew")
 
 
 @dataclass(frozen=True)
@@ -96,8 +103,8 @@ def healthy(request: Request) -> Response:
     """Responds like a node at which every lock is free. A watch reports an event with the revision 7."""
     name = request.path.rpartition("/")[2]
     lease = {"lease_id": "1e" * 16, "lock": name, "token": 7}
-    if request.is_acquire:
-        ttl_ms = request.body["ttl_ms"]
+    if request.is_acquire or request.is_renewal:
+        ttl_ms = request.body["ttl_ms"] if request.is_acquire else RENEWED_TTL_MS
         lease |= {"mode": "exclusive", "owner": "a", "ttl_ms": ttl_ms, "remaining_ms": ttl_ms, "waited_ms": 0}
         return event_stream("granted", lease) if request.is_stream else Response(200, lease)
     if request.is_stream:

@@ -51,7 +51,8 @@ async def unknown_key(context: Context) -> None:
     rotation = await KeyRotation().start(context)
     await rotation.rotate(NEW)
     expect("the result of the acquire", (await rotation.client.lock_and_release("a")).outcome, "held")
-    expect("the tokens until the release", [request.token for request in rotation.node.requests], [NEW, OLD, OLD])
+    tokens = [request.token for request in rotation.node.requests if not request.is_renewal]
+    expect("the tokens until the release", tokens, [NEW, OLD, OLD])
 
     # A rejected JWT does not displace the accepted one, even if it has the same key id.
     for token in (NEWER, SAME_ID, NEW):
