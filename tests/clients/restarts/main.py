@@ -77,6 +77,10 @@ def reboot_host(balancer: LoadBalancer, node: Node) -> None:
 
 def restart(cluster: Cluster, balancer: LoadBalancer, node: Node, downtime_s: float | None) -> float:
     """Restarts a node as an operator does. Returns the seconds that it took to stop."""
+    # No node is ready during a transfer of leadership. If a check fails for that reason after two have
+    # failed for the node's own restart, HAProxy closes its connections.
+    eventually("HAProxy has seen every node ready", balancer.has_passed_all_checks)
+
     role = "leader" if node is cluster.leader() else "follower"
     print(f"restarting node {node.id}, a {role}", flush=True)
     started = time.monotonic()

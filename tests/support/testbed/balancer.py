@@ -1,5 +1,6 @@
 """HAProxy in front of a cluster, with the shipped `cluster/haproxy.cfg`."""
 
+import csv
 import re
 import socket
 import subprocess
@@ -77,6 +78,12 @@ class LoadBalancer:
         log = self.log.read_text()
         servers = (f"{backend}/node{node.id}" for backend in CLIENT_BACKENDS)
         return all(log.rfind(f"{server} is DOWN") > log.rfind(f"{server} is UP") for server in servers)
+
+    def has_passed_all_checks(self) -> bool:
+        """Whether the latest health check of every node has passed, in every backend."""
+        rows = csv.DictReader(self.command("show stat").splitlines())
+        # A node that is still in service after a failed check has a status such as "UP 1/3".
+        return {row["status"] for row in rows if row["svname"].startswith("node")} == {"UP"}
 
     def connections_to(self, node: Node) -> list[tuple[int, int]]:
         """Returns HAProxy's port and the node's port of each client connection. Health checks are left out."""
