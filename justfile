@@ -47,7 +47,7 @@ jepsen command *arguments:
     target/dist/oarlock-jepsen "$@"
 
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
-upgrade from="a314128" clients="32":
+upgrade from="0d52703" clients="32":
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen
     released=$(tests/compat/released/build {{from}}) && target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from "$released"
 

@@ -2,9 +2,6 @@
 
 Add an entry only together with a line in CHANGELOG.md, and keep it as narrow as possible. An added
 field or a new wording needs no entry.
-
-The workload reaches none of the changelog's corrections. It gives no client the endpoints of two
-clusters, restores no backup, and injects no fault of a node, of the network or of DNS.
 """
 
 from collections.abc import Callable

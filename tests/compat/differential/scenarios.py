@@ -16,7 +16,7 @@ from workload.plan import Workload
 from workload.rare_cases import RARE_CASES
 
 #: The highest feature level of the release, and those at which a cluster may still be pinned.
-LEVELS = (8, 7, 6)
+LEVELS = (9, 8, 7, 6)
 #: Below level 8, disconnected waiters stay queued for five minutes, and would leave at different steps.
 SCENARIO_LIMIT_S = 290
 

@@ -27,7 +27,7 @@ ORIGINALS = {
 }
 GATE = {"enabled": True, "namespaces": {"shop": "prod/shop"}}
 # The latest release. Its chart must stay upgradable.
-RELEASE = "a314128"
+RELEASE = "0d52703"
 # Its chart lacks many values, which are then also missing after `--reuse-values`.
 RELEASE_0_3_0 = "90e2901"
 # Argo CD passes the cluster's kinds to `helm template`. Helm and Flux discover them.

@@ -41,7 +41,7 @@ use serde_json::{Map, Value, json};
 use crate::cluster::backups::{restored, restored_with};
 
 /// Each released commit, with the feature level of its recording.
-const RELEASES: [(&str, u16); 7] = [
+const RELEASES: [(&str, u16); 8] = [
     ("7118416", 1),
     ("4e98346", 4),
     ("31b3107", 5),
@@ -49,6 +49,7 @@ const RELEASES: [(&str, u16); 7] = [
     ("90e2901", 7),
     ("dfcfce9", 8),
     ("a314128", 8),
+    ("0d52703", 9),
 ];
 
 /// Recordings from this feature level on contain Redis keys and `features.json`.
