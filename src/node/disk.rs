@@ -9,7 +9,7 @@ use oarlock_raft::transport::hung_disk::{HUNG_AFTER, HungDiskDetector};
 use oarlock_service::replicator::Replicator;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::disk::reserve::DiskState;
-use oarlock_storage::log::LogStore;
+use oarlock_storage::log::LogObserver;
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::MachineHandle;
 use tokio::time::MissedTickBehavior;
@@ -127,12 +127,11 @@ impl TransferBackoff {
 }
 
 /// Updates the disk usage metrics. No decision depends on them.
-pub(super) async fn measure(log: LogStore, snapshots: Arc<Snapshots>, metrics: Arc<Metrics>) {
-    let log_bytes = log.bytes();
+pub(super) async fn measure(log: LogObserver, snapshots: Arc<Snapshots>, metrics: Arc<Metrics>) {
     let mut ticks = tokio::time::interval(SIZES_INTERVAL);
     loop {
         ticks.tick().await;
-        metrics.log_size(log_bytes());
+        metrics.log_size(log.bytes());
         metrics.snapshot_size(snapshots.current().map_or(0, |file| file.bytes()));
     }
 }

@@ -48,7 +48,7 @@ use oarlock_storage::blocking::blocking;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
-use oarlock_storage::state_machine::recovery::LogFacts;
+use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle, StateMachine};
 use oarlock_storage::types::{Member, index_of};
 use tokio::task::{JoinHandle, JoinSet};
@@ -208,8 +208,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     // Peers forward their requests over connections that this node dials.
     tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
 
-    // Start Raft and the log purger.
-    settings::run(&raft, host.random_u64(), machine.snapshots(), log.bytes()).await;
+    settings::run(&raft, host.random_u64()).await;
     initialise(&identity, &raft).await?;
     // This is not among `tasks`, which a shutdown aborts: its result says whether Raft has failed.
     let replicator_task = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
@@ -226,7 +225,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
         Arc::clone(&replicator),
         Arc::clone(metrics),
     ));
-    tasks.spawn(disk::measure(log.clone(), machine.snapshots(), Arc::clone(metrics)));
+    tasks.spawn(disk::measure(log.observer(), machine.snapshots(), Arc::clone(metrics)));
 
     // Once the identity is marked as joined, a later start rejects an empty log.
     let saving_node = Arc::clone(local);
@@ -359,6 +358,7 @@ fn replicator(
     let host = Arc::clone(&params.host);
     RaftReplicator::new(ReplicatorParams {
         raft: raft.clone(),
+        log: log.observer(),
         machine: machine.clone(),
         peers: Arc::clone(peers),
         // Elections pause while a vote is synced, so that they can complete on a slow disk.
@@ -400,13 +400,16 @@ async fn open_state(
     loading.await.map_err(context("load the state"))
 }
 
-/// Creates the Raft instance on the log and the state machine. `settings::run` starts it later.
+/// Replays the log into the state machine, and creates the Raft instance on both. `settings::run`
+/// starts it later.
 async fn build_raft(
     params: &StartParams,
     peers: &Arc<Peers>,
     log: &LogStore,
-    state: StateMachine,
+    mut state: StateMachine,
 ) -> Result<RaftHandle, NodeError> {
+    recovery::replay(log, &mut state).await.map_err(context("replay the log"))?;
+
     let config = &params.config;
     // The random number seeds the election jitter.
     let building = settings::build(

@@ -36,7 +36,6 @@ pub mod convert;
 mod entry_size;
 #[cfg(test)]
 mod openraft_tests;
-mod purge;
 pub mod random;
 pub mod replicator;
 pub mod settings;

@@ -19,6 +19,7 @@
 //!   (the *beacon*).
 //! - `hash_check` compares the state hashes of the members.
 //! - `incarnations` records the data with which peers detect a reverted or cloned disk.
+//! - `log_size` requests snapshots and purges the log.
 //! - `tick` does per-heartbeat housekeeping, and `leader_change_logging` logs leader changes.
 
 mod commit_stall;
@@ -27,6 +28,7 @@ mod hash_check;
 mod incarnations;
 mod leader_change_logging;
 mod leader_init;
+mod log_size;
 mod membership;
 mod slow_votes;
 mod staleness;
@@ -56,6 +58,7 @@ use oarlock_service::rpc::messages::{
     MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult,
 };
 use oarlock_storage::blocking::blocking;
+use oarlock_storage::log::LogObserver;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
@@ -86,6 +89,7 @@ const STOPPING: &str = "this node is stopping";
 /// The components and settings from which a [`RaftReplicator`] is built.
 pub struct ReplicatorParams {
     pub raft: RaftHandle,
+    pub log: LogObserver,
     pub machine: MachineHandle,
     pub peers: Arc<Peers>,
     /// See `LogStore::is_saving_vote`.
@@ -106,6 +110,7 @@ pub struct ReplicatorParams {
 /// commands and reads the replicated state. It is built on openraft.
 pub struct RaftReplicator {
     raft: RaftHandle,
+    log: LogObserver,
     machine: MachineHandle,
     peers: Arc<Peers>,
     node_id: NodeId,
@@ -162,6 +167,7 @@ impl RaftReplicator {
         let staleness_tracker = StalenessTracker::new(params.heartbeat_interval, clock::now());
         let replicator = Self {
             raft: params.raft,
+            log: params.log,
             wall_ms,
             machine: params.machine,
             peers: params.peers,
@@ -237,6 +243,7 @@ impl RaftReplicator {
             self.send_beacons().boxed(),
             self.finish_joint_changes().boxed(),
             self.run_ticks().boxed(),
+            self.bound_log_size().boxed(),
             self.check_hashes_periodically().boxed(),
             self.log_leaders().boxed(),
             self.record_incarnations().boxed(),

@@ -8,13 +8,11 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::log::LogStore;
-use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::{RaftHandle, StateMachine};
 use oarlock_storage::types::{SeededRuntime, TypeConfig};
 use openraft::errors::RaftError;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
-use crate::purge::purge;
 use crate::transport::NetworkFactory;
 
 /// The Raft heartbeat interval and election timeouts of a cluster, in milliseconds, with which a
@@ -45,7 +43,7 @@ pub fn build(
     Box::pin(SeededRuntime::scope(seed, build_raft))
 }
 
-/// Builds openraft's configuration, with a snapshot after every `snapshot_log_entries` entries.
+/// Builds openraft's configuration, with a snapshot at least every `snapshot_log_entries` entries.
 pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
     // Retry at every heartbeat, without a growing backoff. Replication to a returning member then
     // resumes within two heartbeats, even if another member is lost at that time.
@@ -66,7 +64,7 @@ pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
         // half of the members and send only to the other would deadlock the cluster.
         quorum_loss_probe_interval: Some(2 * timing.election_timeout_max_ms),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_log_entries),
-        // The `purge` module decides how much of the log is kept.
+        // `replicator::log_size` decides how much of the log is kept.
         max_in_snapshot_log_to_keep: u64::MAX,
         // A restarted leader would campaign without a pre-vote, and could depose its successor.
         enable_leader_restore: Some(false),
@@ -74,19 +72,9 @@ pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
     }
 }
 
-/// Starts Raft and the log purger. `log_bytes` returns the size of the log.
-///
-/// Raft's tasks inherit their random seed from the task that spawns them, so Raft must be started
-/// only through this function.
-pub fn run(
-    raft: &RaftHandle,
-    seed: u64,
-    snapshots: Arc<Snapshots>,
-    log_bytes: impl Fn() -> u64 + Send + 'static,
-) -> BoxFuture<'static, ()> {
+/// Starts Raft. Its tasks inherit their random seed from the task that spawns them, so Raft must be
+/// started only through this function.
+pub fn run(raft: &RaftHandle, seed: u64) -> BoxFuture<'static, ()> {
     let raft = raft.clone();
-    Box::pin(async move {
-        SeededRuntime::scope(seed, async { raft.run() }).await;
-        tokio::spawn(purge(raft, snapshots, log_bytes));
-    })
+    Box::pin(SeededRuntime::scope(seed, async move { raft.run() }))
 }

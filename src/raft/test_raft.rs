@@ -75,7 +75,7 @@ impl TestRaft {
         let config = Arc::new(settings::config(NEVER, 1_000));
         let building = RaftHandle::build(node_id, config, network(&log), log.clone(), state);
         let raft = SeededRuntime::scope(7, building).await.expect("Raft");
-        settings::run(&raft, 7, machine.snapshots(), log.bytes()).await;
+        settings::run(&raft, 7).await;
         Self { raft, machine, log, writer, keeper }
     }
 

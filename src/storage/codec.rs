@@ -14,7 +14,7 @@
 
 use std::fmt;
 
-use bincode::enc::write::Writer;
+use bincode::enc::write::{SizeWriter, Writer};
 use bincode::error::EncodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -85,6 +85,15 @@ pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
     let config = bincode::config::standard();
     let result = bincode::serde::encode_into_writer(value, Appender(bytes), config);
     assert!(result.is_ok(), "encoding an in-memory value failed: {result:?}");
+}
+
+/// Returns the size of a value's encoding.
+pub(crate) fn encoded_bytes<T: Serialize>(value: &T) -> usize {
+    let mut counter = SizeWriter::default();
+    let config = bincode::config::standard();
+    let result = bincode::serde::encode_into_writer(value, &mut counter, config);
+    assert!(result.is_ok(), "encoding an in-memory value failed: {result:?}");
+    counter.bytes_written
 }
 
 /// Appends to a vector. Unlike bincode's adapter for `io::Write`, it does not count every write.

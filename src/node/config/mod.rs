@@ -121,8 +121,8 @@ pub struct Config {
     /// Pins the feature level at this value or below, so that a downgrade remains possible. 0 means
     /// no limit. A pin on one member applies to the whole cluster. See docs/operations/upgrade.md.
     pub behaviour_level_max: u8,
-    /// Number of log entries between snapshots, at least 10. The log is kept from the previous
-    /// snapshot on. A backup also writes a snapshot.
+    /// Maximum number of log entries between snapshots, at least 10. A node takes one earlier if the
+    /// entries are large, and for a backup. The log is kept from the previous snapshot on.
     pub snapshot_log_entries: u64,
     /// Size of one segment of the Raft log, from 64 KiB to 1 GiB.
     pub log_segment_bytes: u64,

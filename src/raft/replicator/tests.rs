@@ -38,7 +38,7 @@ const CLUSTER: u128 = 7;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An election timeout that no test reaches.
-const NEVER_MS: u64 = 600_000;
+pub(super) const NEVER_MS: u64 = 600_000;
 
 /// A connector that fails for every host name, and records it. It connects to IP addresses.
 #[derive(Default)]
@@ -102,13 +102,14 @@ impl Node {
             election_timeout_max_ms: 2 * election_timeout_ms,
         };
         let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
-        let log_bytes = log.bytes();
+        let observer = log.observer();
         let is_saving_vote = log.is_saving_vote();
         let hung_disk = Arc::new(HungDiskDetector::new(log.observer()));
         let raft =
             settings::build(1, 7, timing, 1_000, network, log, state).await.expect("Raft starts");
         let replicator = RaftReplicator::new(ReplicatorParams {
             raft: raft.clone(),
+            log: observer,
             machine: machine.clone(),
             peers,
             is_saving_vote,
@@ -120,7 +121,7 @@ impl Node {
             wall_ms: clock::wall_ms,
             observe_commit: Box::new(|_, _| {}),
         });
-        settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
+        settings::run(&raft, 7).await;
         let running = tokio::spawn(Arc::clone(&replicator).run());
         Self { raft, machine, replicator, connector, running }
     }
@@ -152,13 +153,13 @@ fn member(address: &str) -> Member {
     Member { peer_address: address.to_owned(), ..Member::default() }
 }
 
-fn log_id(index: u64) -> LogId {
+pub(super) fn log_id(index: u64) -> LogId {
     LogId::new(LeaderId::new_committed(1, 2), index)
 }
 
 /// Builds an append from leader 2 with a membership of nodes 1 to 3. Node 3 has the address
 /// `third`.
-fn membership_append(index: u64, third: &str) -> AppendEntriesRequest<TypeConfig> {
+pub(super) fn membership_append(index: u64, third: &str) -> AppendEntriesRequest<TypeConfig> {
     let nodes = BTreeMap::from([(1, member("p1:1")), (2, member("p2:1")), (3, member(third))]);
     let voters = vec![BTreeSet::from([1, 2, 3])];
     let membership = Membership::new(voters, nodes).expect("the membership is valid");

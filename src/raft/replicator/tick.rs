@@ -1,7 +1,7 @@
 //! Housekeeping that leaders and followers run at every heartbeat.
 //!
-//! It passes the applied feature level and the member records to the transport, has a damaged
-//! snapshot replaced, and dials peers with which the node would otherwise exchange no messages.
+//! It passes the applied feature level and the member records to the transport, and dials peers
+//! with which the node would otherwise exchange no messages.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +42,6 @@ impl RaftReplicator {
             // The sets prevent the same warning at every tick.
             self.warn_of_unlisted(&mut unlisted_members);
             self.warn_of_former(&mut former_members);
-
-            // Replace a snapshot file that could not be read or verified. openraft ignores the
-            // request while it builds a snapshot, and fails only at shutdown.
-            if self.machine.snapshots().current().is_some_and(|file| file.is_damaged()) {
-                let _ = self.raft.trigger().snapshot().await;
-            }
 
             // Once per leader lease, dial the peers that get no other messages, such as removed
             // members.

@@ -1,4 +1,4 @@
-//! Exhaustive crash tests for the log and the snapshots.
+//! Exhaustive crash tests for the log, the snapshots and the state store.
 //!
 //! A durability bug shows only if the power fails between two particular disk operations, which
 //! random testing rarely hits. These tests enumerate all such points:
@@ -12,8 +12,8 @@
 //! 4. The recovered store continues to write and is crashed a second time, including during the
 //!    recovery itself. `sweep` drives these steps.
 //!
-//! `log`, `snapshots` and `log_and_snapshots` are the subjects under test. `bit_flips` checks
-//! corruption instead of power loss.
+//! `log`, `snapshots`, `log_and_snapshots` and `state_store` are the subjects under test.
+//! `bit_flips` checks corruption instead of power loss.
 //!
 //! Each sweep is single-threaded and deterministic, so a failure prints a command that reproduces
 //! its crash point. `docs/internals/testing.md` explains how to run the long version.
@@ -27,4 +27,5 @@ mod recorder;
 mod script;
 mod settings;
 mod snapshots;
+mod state_store;
 mod sweep;

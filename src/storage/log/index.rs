@@ -29,6 +29,8 @@ struct Slot {
     location: Option<EntryLocation>,
     /// Encoded size, which counts towards the limit of a read.
     bytes: usize,
+    /// Encoded size of all earlier entries, counted from an arbitrary entry.
+    bytes_before: u64,
     /// Decoded size, which counts towards the cache limit. Zero after eviction.
     memory_bytes: usize,
 }
@@ -122,7 +124,9 @@ impl EntryIndex {
         self.next_ticket += 1;
         let ticket = self.next_ticket;
         let memory_bytes = entry.as_ref().map_or(0, |entry| memory_of(entry, bytes));
-        self.slots.push_back(Slot { ticket, entry, location: None, bytes, memory_bytes });
+        let bytes_before = self.bytes_before(index);
+        let location = None;
+        self.slots.push_back(Slot { ticket, entry, location, bytes, bytes_before, memory_bytes });
         self.memory_bytes += memory_bytes;
         ticket
     }
@@ -205,6 +209,19 @@ impl EntryIndex {
             });
         }
         entries
+    }
+
+    /// Returns the encoded size of the existing entries in `start..end`.
+    pub(super) fn bytes_in(&self, start: u64, end: u64) -> u64 {
+        self.bytes_before(end).saturating_sub(self.bytes_before(start))
+    }
+
+    /// Returns [`Slot::bytes_before`] for any index, also one outside the log.
+    fn bytes_before(&self, index: u64) -> u64 {
+        match self.position(index.max(self.first)) {
+            Some(position) => self.slots[position].bytes_before,
+            None => self.slots.back().map_or(0, |last| last.bytes_before + last.bytes as u64),
+        }
     }
 
     /// Returns the first entry that is neither in memory nor in a segment.

@@ -210,13 +210,6 @@ impl LogStore {
         metadata.last.is_none() && metadata.vote.is_none()
     }
 
-    /// Returns a function that reads the size of the log on disk. The function does not keep the
-    /// writer thread alive.
-    pub fn bytes(&self) -> impl Fn() -> u64 + Send + Sync + 'static {
-        let shared = Arc::clone(&self.shared);
-        move || shared.state().segments.1
-    }
-
     /// Reads a range of entries from the cache or from their segments. Stops before the total size
     /// exceeds `bytes_max`, but returns at least one entry if the range has any.
     fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {

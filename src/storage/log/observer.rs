@@ -1,6 +1,7 @@
 //! Read access to the progress of the log, for the checks that a node and its peers perform on
 //! each other.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::log::metadata::LogMetadata;
@@ -32,6 +33,16 @@ impl LogObserver {
     /// Returns the id of the last entry, whether or not it is fsynced.
     pub fn last_submitted(&self) -> Option<LogId> {
         self.0.state().metadata.last
+    }
+
+    /// Returns the size of the log's segments on disk.
+    pub fn bytes(&self) -> u64 {
+        self.0.state().segments.1
+    }
+
+    /// Returns the encoded size of the entries in a range of indexes. Purged entries count as zero.
+    pub fn bytes_in(&self, indexes: Range<u64>) -> u64 {
+        self.0.state().entry_index.bytes_in(indexes.start, indexes.end)
     }
 
     /// Returns the known committed ids that are closest to `index`: the id at `index` if the log

@@ -7,6 +7,11 @@ use std::io;
 
 use crate::codec::invalid;
 
+/// Returns the bytes that a row takes in a block.
+pub(crate) fn row_bytes(key: &[u8], value: &[u8]) -> usize {
+    2 * size_of::<u32>() + key.len() + value.len()
+}
+
 /// Appends a row.
 pub(crate) fn push(block: &mut Vec<u8>, key: &[u8], value: &[u8]) -> io::Result<()> {
     for part in [key, value] {

@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 
-/// The checksum of a set of rows: the wrapping sum of one hash per row. It also records which block
-/// of the state store holds the latest version of each row.
+use crate::snapshot::block::row_bytes;
+
+/// The checksum of a set of rows: the wrapping sum of one hash per row. It also records the size of
+/// the latest version of each row, and which block of the state store holds it.
 ///
 /// The hash of every row is kept, so that it can be subtracted when the row changes. The sum is
 /// persisted, so changing the hash function requires a new state store format.
@@ -17,16 +19,19 @@ use std::hash::BuildHasher;
 pub(crate) struct RowChecksum {
     rows: HashMap<RowId, LatestVersion>,
     pub(crate) sum: u64,
+    /// Total size of the latest versions.
+    pub(crate) bytes: u64,
 }
 
 /// 96 bits of the two hashes of a row's key.
 type RowId = [u32; 3];
 
-/// The hash and location of the latest version of a row.
-// Aligned like a u32, so that an entry of the map has 24 bytes. Each held lock has two entries.
+/// The hash, size and location of the latest version of a row.
+// Aligned like a u32, so that an entry of the map has 28 bytes. Each held lock has two entries.
 #[repr(Rust, packed(4))]
 struct LatestVersion {
     hash: u64,
+    bytes: u32,
     /// The low bits of the number of the block that contains this version. A store is compacted
     /// long before it has 2^32 blocks.
     block: u32,
@@ -41,10 +46,14 @@ impl RowChecksum {
         } else {
             let hash = row_hash(key, value);
             self.sum = self.sum.wrapping_add(hash);
-            self.rows.insert(id, LatestVersion { hash, block: low_bits(block) })
+            // A row has at most a few megabytes.
+            let bytes = low_bits(row_bytes(key, value) as u64);
+            self.bytes += u64::from(bytes);
+            self.rows.insert(id, LatestVersion { hash, bytes, block: low_bits(block) })
         };
         if let Some(previous) = previous {
             self.sum = self.sum.wrapping_sub(previous.hash);
+            self.bytes -= u64::from(previous.bytes);
         }
     }
 
@@ -121,7 +130,7 @@ mod tests {
         sum.set(b"a", b"3", 2);
         sum.set(b"a", b"1", 3);
         sum.set(b"b", b"", 3);
-        assert_eq!((sum.sum, sum.count()), (one, 1));
+        assert_eq!((sum.sum, sum.count(), sum.bytes), (one, 1, 10));
         assert!(sum.is_latest(b"a", 3) && !sum.is_latest(b"a", 1), "the same row, written again");
         assert!(!sum.is_latest(b"b", 1) && !sum.is_latest(b"b", 3));
     }

@@ -117,8 +117,7 @@ impl SnapshotWriter {
     /// Adds an encoded row. Returns true if this wrote a block to disk, which is a good moment for
     /// the caller to throttle.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<bool> {
-        // The key and the value each have a length prefix of four bytes.
-        let row_bytes = 8 + key.len() + value.len();
+        let row_bytes = block::row_bytes(key, value);
         let is_block_full = !self.block.is_empty() && self.block.len() + row_bytes > BLOCK_BYTES;
         if is_block_full {
             self.finish_block()?;

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use oarlock_core::machine::Machine;
-use tokio::sync::watch;
 
 use crate::disk::directory::on_disk;
 use crate::disk::{Files, if_exists};
@@ -32,7 +31,10 @@ const CORRUPT_SNAPSHOTS_KEPT: usize = 2;
 pub struct Snapshots {
     files: Arc<dyn Files>,
     cluster_id: u128,
-    current: watch::Sender<Option<SnapshotFile>>,
+    current: Mutex<Option<SnapshotFile>>,
+    /// Whether the log started at its first entry when the node started. It stays complete for as
+    /// long as there is no snapshot.
+    was_log_complete: bool,
     /// Serializes renames and removals.
     change_mutex: Mutex<()>,
     /// Counter for unique names of temporary files.
@@ -59,7 +61,8 @@ impl Snapshots {
         let snapshots = Self {
             files,
             cluster_id,
-            current: watch::Sender::new(None),
+            current: Mutex::new(None),
+            was_log_complete: last_purged.is_none(),
             change_mutex: Mutex::new(()),
             temporary_counter: AtomicU64::new(0),
         };
@@ -76,7 +79,7 @@ impl Snapshots {
 
     /// Makes the latest intact snapshot current, if the log continues from it.
     fn select_current(&self, last_purged: Option<LogId>) -> io::Result<()> {
-        self.current.send_replace(None);
+        *lock(&self.current) = None;
         for name in names(&*self.files, ".osnap")? {
             let file = match SnapshotFile::open(&*self.files, &name, self.cluster_id) {
                 Ok(file) => file,
@@ -97,7 +100,7 @@ impl Snapshots {
                     "the snapshot is older than the start of the log"
                 );
             } else {
-                self.current.send_replace(Some(file));
+                *lock(&self.current) = Some(file);
             }
             break;
         }
@@ -137,12 +140,16 @@ impl Snapshots {
 
     /// Returns the latest snapshot from which the log continues.
     pub fn current(&self) -> Option<SnapshotFile> {
-        self.current.borrow().clone()
+        lock(&self.current).clone()
     }
 
-    /// Subscribes to changes of the current snapshot.
-    pub fn watch(&self) -> watch::Receiver<Option<SnapshotFile>> {
-        self.current.subscribe()
+    /// Returns whether a restart would recover the state without the state store. Blocks while it
+    /// verifies the current snapshot.
+    pub(crate) fn can_rebuild_state(&self) -> bool {
+        match self.current() {
+            Some(file) => file.check().is_ok(),
+            None => self.was_log_complete,
+        }
     }
 
     /// Returns the log index of the second-latest snapshot, if there is one.
@@ -181,15 +188,10 @@ impl Snapshots {
         }
 
         // A snapshot from the leader may have been installed while this one was being written.
-        self.current.send_if_modified(|current| {
-            if let Some(current) = current
-                && file.meta().last_log_id < current.meta().last_log_id
-            {
-                return false;
-            }
-            *current = Some(file.clone());
-            true
-        });
+        let position = file.meta().last_log_id;
+        if self.current().is_none_or(|current| current.meta().last_log_id <= position) {
+            *lock(&self.current) = Some(file.clone());
+        }
 
         for name in names(&*self.files, ".osnap")?.into_iter().skip(SNAPSHOTS_KEPT) {
             self.files.remove(&name)?;

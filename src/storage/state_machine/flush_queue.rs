@@ -15,6 +15,7 @@
 //! *hash point*, at which apply collects all dirty rows. Lease time is in the log, so all members
 //! choose the same entries without a message.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::io;
 
@@ -22,12 +23,17 @@ use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::{Row, RowKey};
 use tokio::sync::oneshot;
 
+use crate::codec;
 use crate::snapshot::SnapshotFile;
 use crate::types::{LogId, SnapshotMeta};
 
 /// Maximum number of queued batches, except for a snapshot or a hash point. Further changes remain
 /// in the dirty set, which costs almost nothing.
 const BATCHES_WAITING_MAX: usize = 4;
+
+/// While the queued rows have this many encoded bytes, further rows are collected only for a
+/// snapshot. A queued row keeps its payload in memory after the state has replaced it.
+const QUEUED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Lease time between two hash points. Members must agree on it to compare their states under load.
 /// A shorter period would make a busy flusher write more rows that are about to change again.
@@ -40,8 +46,8 @@ const HASH_BATCHES_MAX: usize = 16;
 /// the rest fits into `HASH_BATCHES_MAX`.
 const HASH_LEAD_US: u64 = 500_000;
 
-/// No rows are collected for a hash point while this many batches are queued. This bounds the
-/// memory if the flusher is stuck, or slower than the state grows.
+/// No rows are collected for a hash point while this many batches are queued. Small rows take
+/// several times their encoded size in memory, so `QUEUED_BYTES_MAX` is not enough.
 const HASH_BATCHES_WAITING_MAX: usize = 128;
 
 /// Releases before 0.5.0 have no hash points. They make a checkpoint at every log index that is a
@@ -59,6 +65,19 @@ pub(crate) struct RowBatch {
     pub(crate) rows: Vec<ChangedRow>,
     /// Set if this batch emptied the dirty set.
     pub(crate) checkpoint: Option<BatchCheckpoint>,
+    /// The encoded size of the rows. It is computed only if the batch still waits when the next one
+    /// is due, which is rare unless the flusher is behind.
+    bytes: OnceCell<usize>,
+}
+
+impl RowBatch {
+    fn new(rows: Vec<ChangedRow>, checkpoint: Option<BatchCheckpoint>) -> Self {
+        Self { rows, checkpoint, bytes: OnceCell::new() }
+    }
+
+    fn bytes(&self) -> usize {
+        *self.bytes.get_or_init(|| codec::encoded_bytes(&self.rows))
+    }
 }
 
 /// The log position that the state store reflects exactly after a batch is written.
@@ -193,13 +212,19 @@ impl MachineState {
     fn needs_batch_before_hash_point(&self) -> bool {
         let time_left_us = HASH_PERIOD_US - self.machine.now().0 % HASH_PERIOD_US;
         time_left_us <= HASH_LEAD_US
-            && self.has_room_for_hash()
             && self.dirty_batches() > HASH_BATCHES_MAX / 2
+            && self.has_room_for_hash()
     }
 
     /// Batches can also wait for a store that is being created, so that a compaction costs no hash.
     fn has_room_for_hash(&self) -> bool {
-        self.batches.len() < HASH_BATCHES_WAITING_MAX
+        self.has_room(HASH_BATCHES_WAITING_MAX)
+    }
+
+    /// Returns whether fewer than `batches_max` batches and `QUEUED_BYTES_MAX` bytes are queued.
+    fn has_room(&self, batches_max: usize) -> bool {
+        self.batches.len() < batches_max
+            && self.batches.iter().map(RowBatch::bytes).sum::<usize>() < QUEUED_BYTES_MAX
     }
 
     /// Returns an upper bound on the number of batches that the dirty rows fill.
@@ -217,16 +242,14 @@ impl MachineState {
         if self.is_snapshot_requested() {
             return true;
         }
-        if self.batches.len() >= BATCHES_WAITING_MAX {
-            return false;
-        }
 
         // Only a batch that takes all dirty rows is a checkpoint, and yields a hash at this index.
         let is_hash_index = self
             .position
             .last_log_id
             .is_some_and(|id| id.index.is_multiple_of(HASH_CHECK_INTERVAL));
-        self.is_flush_requested || (is_hash_index && self.may_fit_in_one_batch())
+        let is_wanted = self.is_flush_requested || (is_hash_index && self.may_fit_in_one_batch());
+        is_wanted && self.has_room(BATCHES_WAITING_MAX)
     }
 
     fn may_fit_in_one_batch(&self) -> bool {
@@ -247,7 +270,7 @@ impl MachineState {
         // While a dirty row is left, requests for a flush or a snapshot stay open, so more batches
         // follow.
         if self.machine.changed_row_count() > 0 {
-            self.batches.push_back(RowBatch { rows, checkpoint: None });
+            self.batches.push_back(RowBatch::new(rows, None));
             return;
         }
 
@@ -262,7 +285,7 @@ impl MachineState {
         let position = self.position.clone();
         let replies = std::mem::take(&mut self.replies);
         let checkpoint = Some(BatchCheckpoint { position, replies });
-        self.batches.push_back(RowBatch { rows, checkpoint });
+        self.batches.push_back(RowBatch::new(rows, checkpoint));
         self.is_flush_requested = false;
         self.is_changed = false;
     }

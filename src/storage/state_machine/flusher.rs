@@ -4,6 +4,10 @@
 //! a time, and sleeps when there are none. Because the same thread writes the store and copies it
 //! into snapshots, the store cannot change during a snapshot.
 //!
+//! The flusher writes a snapshot when Raft requests one, and when the store needs a compaction. It
+//! does not ask Raft for the latter, because the store also grows while a starting node replays its
+//! log, before Raft runs.
+//!
 //! If a write fails, the flusher discards the store and creates a new one. This loses nothing,
 //! because the state is in memory and can be recovered from the snapshot and the log.
 
@@ -50,20 +54,20 @@ pub(crate) fn encoded(changed: ChangedRow) -> EncodedRow {
     (codec::encode(&key), row.as_ref().map_or_default(codec::encode))
 }
 
-/// A state store that is no longer written, and is removed or quarantined once its replacement
-/// exists.
-pub(crate) struct RetiredStore {
-    pub(crate) name: String,
-    /// The reason to quarantine the store, or `None` if it can be removed.
-    pub(crate) corruption: Option<String>,
+/// Syncs a store that has a checkpoint and makes it the one that a restart loads, unless it already
+/// is, or is the in-memory fallback.
+fn make_current(generations: &mut Generations, store: &StateStore) -> io::Result<()> {
+    if generations.current() == Some(&store.name) || generations.backend.is_hung() {
+        return Ok(());
+    }
+    store.sync()?;
+    generations.switch(&store.name)
 }
 
 /// Owns the state store, writes batches of dirty rows to it, and builds snapshots from it.
 pub(crate) struct Flusher {
     pub(crate) shared: Arc<SharedMachine>,
     pub(crate) store: Option<StateStore>,
-    /// The previous store, which is kept on disk until a new one is current.
-    pub(crate) retired_store: Option<RetiredStore>,
     pub(crate) generations: Generations,
     pub(crate) options: Options,
     /// Number of consecutive failed attempts to create a store.
@@ -106,15 +110,13 @@ impl Flusher {
         }
     }
 
-    /// Creates a new store, from a snapshot or empty. The previous store stays current on disk
-    /// until the new one is complete. Returns zero on success, and otherwise the backoff before the
-    /// retry.
+    /// Creates a new store, from a snapshot or empty. Returns zero on success, and otherwise the
+    /// backoff before the retry.
     fn create_store(&mut self, file: Option<SnapshotFile>) -> Duration {
         debug_assert!(self.failures < CREATE_ATTEMPTS_MAX, "no attempt may follow the last one");
 
         let Err(error) = self.try_create_store(file.as_ref()) else {
             debug_assert!(self.store.is_some(), "a created store must be open");
-            debug_assert!(self.retired_store.is_none(), "a new store must replace the retired one");
             self.failures = 0;
             self.is_disk_full = false;
             self.shared.lock().finish_store_creation(StoreStatus::Ready);
@@ -145,54 +147,50 @@ impl Flusher {
         (CREATE_BACKOFF_MIN * 2_u32.saturating_pow(self.failures)).min(CREATE_BACKOFF_MAX)
     }
 
-    /// Builds a new state store on disk, from a snapshot or empty, and makes it the current one.
+    /// Builds a new state store, from a snapshot or empty.
     fn try_create_store(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
-        // A store is still open after a compaction was scheduled or a snapshot was installed. It is
-        // closed here, but stays on disk until its replacement is complete.
-        if let Some(StateStore { name, .. }) = self.store.take() {
-            self.retired_store = Some(RetiredStore { name, corruption: None });
-        }
+        // A store is still open after a compaction was scheduled or a snapshot was installed.
+        self.store = None;
 
-        let name = self.generations.next_name()?;
-        match self.build(&name, file) {
-            Ok(store) => self.store = Some(store),
-            // sled has deadlocked, and every further call into it would hang. Its files are left
-            // alone, because the hung thread may still write to them.
-            Err(_) if self.generations.backend.is_hung() => {
-                return self.create_store_in_memory(file);
-            }
-            Err(error) => {
-                self.generations.remove(&name);
-                return Err(error);
+        if !self.generations.backend.is_hung() {
+            let result = self.create_store_on_disk(file);
+            if !self.generations.backend.is_hung() {
+                return result;
             }
         }
 
-        // The file `CURRENT` names the new store now, so the previous one can go. A corrupt one is
-        // kept for investigation.
-        if let Some(retired) = self.retired_store.take() {
-            match retired.corruption {
-                Some(reason) => self.generations.quarantine(&retired.name, &reason)?,
-                None => self.generations.remove(&retired.name),
-            }
-        }
-        Ok(())
-    }
-
-    /// Falls back to an in-memory store after sled has hung. The stores on disk are not touched,
-    /// because the hung thread may still write to one of them. The next startup finds them
-    /// outdated.
-    fn create_store_in_memory(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
-        self.retired_store = None;
+        // sled has deadlocked, and every further call into it would hang. Its files are left alone,
+        // because the hung thread may still write to them. The next startup finds them outdated.
         self.store = Some(self.fill("memory", Box::<MemoryKv>::default(), file)?);
         self.shared.mark_store_hung();
         Ok(())
     }
 
-    /// Creates, fills and syncs a store on disk, and makes it current.
-    fn build(&self, name: &str, file: Option<&SnapshotFile>) -> io::Result<StateStore> {
-        let store = self.fill(name, self.generations.backend.open(name)?, file)?;
-        self.generations.switch(name)?;
-        Ok(store)
+    fn create_store_on_disk(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
+        // The disk may have no space for two stores, so the previous one goes first. If it is the
+        // only intact copy of the state on disk, it stays until the new one has a checkpoint.
+        if self.shared.snapshots.can_rebuild_state() {
+            self.generations.remove_all()?;
+        } else {
+            self.generations.remove_unused()?;
+        }
+
+        let name = self.generations.next_name();
+        let kv = self.generations.backend.open(&name);
+        let result = kv.and_then(|kv| self.fill(&name, kv, file)).and_then(|store| {
+            // A store that was filled from a snapshot has a checkpoint.
+            if file.is_some() {
+                make_current(&mut self.generations, &store)?;
+            }
+            self.store = Some(store);
+            Ok(())
+        });
+
+        // The remains of a failed attempt must not keep the log from using the space.
+        if result.is_err() && !self.generations.backend.is_hung() {
+            self.generations.remove_unused()?;
+        }
+        result
     }
 
     /// Initializes a store in an empty `kv`, and copies the rows of the snapshot into it, if there
@@ -225,7 +223,6 @@ impl Flusher {
             self.shared.record_hash(&store.position, store.row_sum());
         }
 
-        store.sync()?;
         tracing::info!(
             name,
             rows = store.row_count(),
@@ -240,7 +237,7 @@ impl Flusher {
     ///
     /// A batch is a checkpoint if it has the last changed rows, so that the store then equals the
     /// state at one log entry.
-    fn write(&mut self, RowBatch { rows, checkpoint }: RowBatch) -> Duration {
+    fn write(&mut self, RowBatch { rows, checkpoint, .. }: RowBatch) -> Duration {
         let started = Instant::now();
         debug_assert!(
             self.store.is_some() || self.shared.lock().is_stopping(),
@@ -254,12 +251,15 @@ impl Flusher {
         let mut last_chunk_started = started;
         // Pause between chunks, to leave the CPU and the disk to the log. An interval of zero
         // disables that.
-        let result = store.write(rows, position, |chunk_started| {
+        let mut result = store.write(rows, position, |chunk_started| {
             if !self.options.batch_interval.is_zero() {
                 self.shared.throttle(pause_after(chunk_started.elapsed()));
             }
             last_chunk_started = Instant::now();
         });
+        if result.is_ok() && checkpoint.is_some() {
+            result = make_current(&mut self.generations, store);
+        }
 
         // The store's checksum already includes the rows that were not written, so it is unusable.
         // Its replacement is built from memory without delay, and serves the snapshot requests.
@@ -270,7 +270,9 @@ impl Flusher {
                 tracing::error!(%error, "cannot write the state store");
             }
             let replies = checkpoint.map_or_default(|checkpoint| checkpoint.replies);
-            self.discard_store(&error, replies);
+            // A full disk leaves the store incomplete but not corrupt.
+            let is_corrupt = error.kind() != io::ErrorKind::StorageFull;
+            self.discard_store(is_corrupt.then_some(&error), replies);
             return Duration::ZERO;
         }
 
@@ -289,8 +291,11 @@ impl Flusher {
         self.shared.record_hash(&store.position, store.row_sum());
         // The work for the next snapshot, as an estimate for a backup that waits.
         self.shared.set_rows_remaining(store.row_count());
-        if !checkpoint.replies.is_empty() {
-            self.respond_with_snapshot(checkpoint.replies);
+        // A shutdown does not wait for a compaction.
+        let needs_compaction = store.needs_compaction(self.options.obsolete_bytes_allowed)
+            && !self.shared.lock().is_stopping();
+        if needs_compaction || !checkpoint.replies.is_empty() {
+            self.snapshot_and_compact(needs_compaction, checkpoint.replies);
         }
         pause.max(self.options.batch_interval.saturating_sub(started.elapsed()))
     }
@@ -311,32 +316,37 @@ impl Flusher {
         }
     }
 
-    fn discard_store(&mut self, error: &io::Error, replies: Vec<SnapshotReply>) {
-        if let Some(StateStore { name, .. }) = self.store.take() {
-            // A full disk leaves the store incomplete but not corrupt, so it is not quarantined.
-            let is_corrupt = error.kind() != io::ErrorKind::StorageFull;
-            self.retired_store =
-                Some(RetiredStore { name, corruption: is_corrupt.then(|| error.to_string()) });
+    /// Closes the store, and schedules one that is built from memory. A store with a `corruption` is
+    /// later quarantined instead of removed.
+    fn discard_store(&mut self, corruption: Option<&io::Error>, replies: Vec<SnapshotReply>) {
+        if let Some(StateStore { name, .. }) = self.store.take()
+            && let Some(error) = corruption
+        {
+            self.generations.mark_corrupt(name, error.to_string());
         }
         self.shared.lock().discard_store(replies);
     }
 
-    /// Writes a snapshot and sends it to the requesters. If the store turns out to be corrupt, it
-    /// is discarded, and the requests are served from its replacement.
-    fn respond_with_snapshot(&mut self, replies: Vec<SnapshotReply>) {
+    /// Writes a snapshot, sends it to the requesters, and schedules a compaction if the store needs
+    /// one. If the store is discarded instead, the requests are served from its replacement.
+    fn snapshot_and_compact(&mut self, needs_compaction: bool, replies: Vec<SnapshotReply>) {
         let result = self.snapshot();
-        if let Err(error) = &result
-            && error.kind() == io::ErrorKind::InvalidData
-        {
-            tracing::error!(%error, "the state store is corrupt");
-            return self.discard_store(error, replies);
-        }
-
-        // The snapshot has exactly the live rows, so it is the source for a compacted store.
-        if let Ok(file) = &result
-            && self.store.as_ref().is_some_and(StateStore::needs_compaction)
-        {
-            self.shared.lock().compact_store(file.clone());
+        match &result {
+            // The snapshot has exactly the live rows, so it is the source for a compacted store.
+            Ok(file) if needs_compaction || self.is_store_oversized(file) => {
+                self.shared.lock().compact_store(file.clone());
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::error!(%error, "the state store is corrupt");
+                return self.discard_store(Some(error), replies);
+            }
+            // The obsolete rows may be what has filled the disk. A store that is built from memory
+            // drops them too, and needs no snapshot.
+            Err(error) if needs_compaction => {
+                tracing::warn!(%error, "cannot write a snapshot; rebuilding the state store");
+                return self.discard_store(None, replies);
+            }
+            Ok(_) | Err(_) => {}
         }
 
         for reply in replies {
@@ -348,6 +358,14 @@ impl Flusher {
             // The requester may have stopped waiting. The snapshot is kept regardless.
             let _ = reply.send(response);
         }
+    }
+
+    /// Returns whether sled's files are far larger than the rows in them. sled keeps replaced pages
+    /// for a while, and can leave files behind after a crash.
+    fn is_store_oversized(&self, snapshot: &SnapshotFile) -> bool {
+        let bytes_max = self.options.store_bytes_max(Some(snapshot));
+        let Some(store) = &self.store else { return false };
+        self.generations.is_oversized(&store.name, bytes_max)
     }
 
     /// Writes a snapshot of the store, which must be at a checkpoint. Reuses the current snapshot

@@ -1,4 +1,4 @@
-//! Selects the state from which a node starts. openraft then applies the rest of the log.
+//! Selects the state from which a node starts, and applies the rest of the log to it.
 //!
 //! The first usable option is taken: the state store, the latest intact snapshot, or an empty state
 //! if no entry was ever purged. If none is usable, the node refuses to start.
@@ -11,19 +11,27 @@
 //!   committed entry before it has fsynced that entry itself, so after a power loss the store can
 //!   be ahead of the log.
 //!
-//! Otherwise the flusher builds a new store while the node is already running.
+//! An oversized store is not opened if the state can be recovered without it. Releases up to 0.6.0
+//! leave stores of gigabytes, which may have filled the disk, and sled cannot open a store then.
+//!
+//! A store that is not used is removed only after the state has been loaded from the snapshot. By
+//! then, the checksums of the whole log have been verified too. The flusher builds a new store while
+//! the node is already running.
 
 use std::io;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use oarlock_core::machine::Machine;
+use openraft::storage::{RaftLogStorage, RaftStateMachine};
+use openraft::{LogIdOptionExt, RaftLogReader};
 
 use crate::codec::invalid;
-use crate::log::Fatal;
+use crate::log::{Fatal, LogStore};
 use crate::options::Options;
 use crate::snapshot::Snapshots;
 use crate::state_machine::flush_queue::{MachineState, StoreStatus};
-use crate::state_machine::flusher::{Flusher, RetiredStore};
+use crate::state_machine::flusher::Flusher;
 use crate::state_machine::{MachineHandle, SharedMachine, StateMachine};
 use crate::state_store::StateStore;
 use crate::state_store::flusher_thread::FlusherThread;
@@ -64,6 +72,23 @@ pub fn open(
     Ok((StateMachine { shared: Arc::clone(&shared) }, MachineHandle { shared }))
 }
 
+/// Applies the committed entries that follow the loaded state, about a megabyte at a time. Otherwise
+/// openraft would do that, with 64 entries of any size in memory.
+pub async fn replay(log: &LogStore, machine: &mut StateMachine) -> io::Result<()> {
+    let mut log = log.clone();
+    let end = log.read_committed().await?.next_index();
+    let mut next = machine.applied_state().await?.0.next_index();
+    while next < end {
+        let entries = log.limited_get_log_entries(next, end).await?;
+        if entries.first().is_none_or(|entry| entry.log_id.index != next) {
+            return Err(invalid(format!("log entry {next} is missing")));
+        }
+        next += entries.len() as u64;
+        machine.apply(stream::iter(entries).map(|entry| Ok((entry, None)))).await?;
+    }
+    Ok(())
+}
+
 /// Loads the state machine from any key-value backend. Returns its flusher, which is not running
 /// yet. The state comes from the state store if that is usable, and otherwise from the latest
 /// snapshot.
@@ -74,29 +99,25 @@ pub(crate) fn open_in(
     log: &LogFacts<'_>,
     fatal: Fatal,
 ) -> io::Result<Flusher> {
-    let generations = Generations { backend };
-    let existing = load_existing_store(&generations, options, &snapshots, log)?;
+    let can_rebuild_state = snapshots.current().is_some() || log.last_purged.is_none();
+    let mut generations = Generations::open(backend, can_rebuild_state)?;
+    let (state, store) = load_state(&mut generations, options, &snapshots, log)?;
+    if store.is_none() {
+        generations.remove_all()?;
+    }
+
     // A new node has no store either, but that does not count as a rebuild. A snapshot or a
     // quarantined (corrupt) store shows that the node is not new.
     let had_state = snapshots.current().is_some() || generations.has_quarantined()?;
-    let is_rebuilt = existing.usable.is_none() && had_state;
-
-    let batch_rows_max = options.batch_rows_max;
-    let (state, store) = match existing.usable {
-        Some((store, machine)) => {
-            let position = store.position.clone();
-            (MachineState::new(machine, position, StoreStatus::Ready, batch_rows_max), Some(store))
-        }
-        None => (rebuild(&snapshots, log, batch_rows_max)?, None),
-    };
-    // An outdated store is unusable but not corrupt, and stays on disk until it is replaced. Its
-    // rebuild and the reason are already logged.
-    if is_rebuilt && existing.outdated.is_none() {
+    let is_rebuilt = store.is_none() && had_state;
+    if is_rebuilt {
         tracing::info!(
             from = index_of(state.position.last_log_id),
-            "no state store found; building it from the snapshot and the log"
+            "building the state store from the snapshot and the log"
         );
     }
+    let store_bytes_max = options.store_bytes_max(snapshots.current().as_ref());
+    generations.remove_oversized_quarantined(store_bytes_max)?;
 
     // A loaded store is at a checkpoint, so its hash can be compared with those of other members.
     let shared = SharedMachine::new(state, snapshots, fatal, is_rebuilt);
@@ -109,7 +130,6 @@ pub(crate) fn open_in(
     Ok(Flusher {
         shared,
         store,
-        retired_store: existing.outdated,
         generations,
         options: options.clone(),
         failures: 0,
@@ -117,37 +137,58 @@ pub(crate) fn open_in(
     })
 }
 
-/// The state store that the previous process left on disk.
-struct ExistingStore {
-    usable: Option<(StateStore, Machine)>,
-    /// A store that is incomplete or outdated, but not corrupt.
-    outdated: Option<RetiredStore>,
-}
-
-/// Loads and validates the current state store. Quarantines the store if it is corrupt.
-///
-/// An outdated store is intact but does not fit the snapshot and the log. It is returned, to be
-/// removed once its replacement exists.
-fn load_existing_store(
-    generations: &Generations,
+/// Loads the state. Also returns the state store, if the state is from there.
+fn load_state(
+    generations: &mut Generations,
     options: &Options,
     snapshots: &Snapshots,
     log: &LogFacts<'_>,
-) -> io::Result<ExistingStore> {
-    // There is no current store at the first start, or if the file that names it was lost. Any
-    // remaining store is then quarantined, unless a new node has left it incomplete.
-    let is_new_node = snapshots.current().is_none() && log.last_purged.is_none();
-    let Some(name) = generations.current(is_new_node)? else {
-        return Ok(ExistingStore { usable: None, outdated: None });
+) -> io::Result<(MachineState, Option<StateStore>)> {
+    let batch_rows_max = options.batch_rows_max;
+    let Some(name) = generations.current().map(str::to_owned) else {
+        return Ok((rebuild(snapshots, log, batch_rows_max)?, None));
     };
 
-    // An unreadable store does not fail the start, because the snapshot and the log can rebuild it.
-    let kv = generations.backend.open(&name);
-    let loaded = kv.and_then(|kv| StateStore::load(name.clone(), kv, options.cluster_id));
+    // If the rebuild fails, the oversized store is the only copy of the state.
+    if generations.is_oversized(&name, options.store_bytes_max(snapshots.current().as_ref()))
+        && let Ok(state) = rebuild(snapshots, log, batch_rows_max)
+    {
+        tracing::info!(name, why = "it is oversized", "rebuilding the state store");
+        return Ok((state, None));
+    }
+
+    match load_store(generations, &name, options, snapshots, log)? {
+        Ok((store, machine)) => {
+            let position = store.position.clone();
+            let state = MachineState::new(machine, position, StoreStatus::Ready, batch_rows_max);
+            return Ok((state, Some(store)));
+        }
+        Err(StoreRejection::Outdated(reason)) => {
+            tracing::info!(name, why = reason, "rebuilding the state store");
+        }
+        Err(StoreRejection::Corrupt(reason)) => {
+            tracing::warn!(name, why = reason, "cannot load the state store");
+            generations.mark_corrupt(name, reason);
+        }
+    }
+    Ok((rebuild(snapshots, log, batch_rows_max)?, None))
+}
+
+/// Loads and validates a state store. An unreadable store is only rejected, because the snapshot and
+/// the log can usually rebuild it. An unreadable log is an error.
+fn load_store(
+    generations: &Generations,
+    name: &str,
+    options: &Options,
+    snapshots: &Snapshots,
+    log: &LogFacts<'_>,
+) -> io::Result<Result<(StateStore, Machine), StoreRejection>> {
+    let kv = generations.backend.open(name);
+    let loaded = kv.and_then(|kv| StateStore::load(name.to_owned(), kv, options.cluster_id));
     let snapshot_id = snapshots.current().and_then(|file| file.meta().last_log_id);
     let rejection = match loaded {
         Ok(Some((store, machine))) => match validate(&store.position, snapshot_id, log)? {
-            None => return Ok(ExistingStore { usable: Some((store, machine)), outdated: None }),
+            None => return Ok(Ok((store, machine))),
             Some(rejection) => rejection,
         },
         Ok(None) => StoreRejection::Outdated("the process exited before the first checkpoint"),
@@ -157,22 +198,11 @@ fn load_existing_store(
         }
         Err(error) => StoreRejection::Corrupt(error.to_string()),
     };
-
-    match rejection {
-        StoreRejection::Outdated(reason) => {
-            tracing::info!(name, why = reason, "rebuilding the state store");
-            let outdated = Some(RetiredStore { name, corruption: None });
-            Ok(ExistingStore { usable: None, outdated })
-        }
-        StoreRejection::Corrupt(reason) => {
-            generations.quarantine(&name, &reason)?;
-            Ok(ExistingStore { usable: None, outdated: None })
-        }
-    }
+    Ok(Err(rejection))
 }
 
-/// The reason why an existing state store cannot be used. An outdated store is removed, and a
-/// corrupt one is quarantined.
+/// The reason why an existing state store cannot be used. An outdated store is intact, but does not
+/// fit the snapshot and the log, and is removed. A corrupt one is quarantined.
 enum StoreRejection {
     Outdated(&'static str),
     Corrupt(String),

@@ -2,6 +2,7 @@
 //! snapshots and recovery.
 
 mod checkpoints;
+pub(crate) mod compaction;
 mod golden;
 mod interleavings;
 mod load;

@@ -6,7 +6,7 @@ use std::io;
 use std::ops::Bound;
 use std::sync::Mutex;
 
-use crate::state_store::kv::{KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
+use crate::state_store::kv::{KvPairs, KvStore, KvWrite, scan};
 use crate::util::mutex::lock;
 
 /// An in-memory implementation of the state store's key-value interface. A node falls back to it
@@ -33,7 +33,7 @@ impl KvStore for MemoryKv {
     fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs> {
         let rows = lock(&self.0);
         let next = rows.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
-        Ok(next.take(SCAN_ROWS_MAX).map(|(key, value)| (key.clone(), value.clone())).collect())
+        scan(next.map(|(key, value)| Ok((key.clone(), value.clone()))))
     }
 
     fn sync(&self) -> io::Result<()> {

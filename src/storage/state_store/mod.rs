@@ -18,8 +18,12 @@
 //!
 //! Storing one item in sled costs about as much as storing a block of fifty rows. Changed rows are
 //! therefore appended in blocks and never updated in place. If a row occurs in multiple blocks, the
-//! version in the highest block is the current one. When obsolete versions outnumber the live rows,
-//! the flusher compacts the store by creating a new one from a snapshot.
+//! version in the highest block is the current one.
+//!
+//! # Compaction
+//!
+//! Obsolete versions take disk space, and slow down every start and every snapshot. When they have
+//! more bytes than the live rows, the flusher writes a snapshot and creates a new store from it.
 //!
 //! # Checkpoints
 //!
@@ -68,9 +72,6 @@ const BLOCK_BYTES: usize = 5 * 1024;
 /// Maximum number of blocks in one sled batch. sled frees no replaced memory until a batch
 /// completes.
 const WRITTEN_BLOCKS_MAX: usize = 12;
-/// Number of obsolete row versions that are tolerated in addition to one per live row, so that
-/// small stores are not compacted constantly.
-const OLD_VERSIONS_MAX: u64 = 1_000;
 
 /// A callback that receives a block number and the key and value of a row in that block.
 type VisitVersionFn<'a> = dyn FnMut(u64, &[u8], &[u8]) -> io::Result<()> + 'a;
@@ -98,8 +99,8 @@ pub(crate) struct StateStore {
     checksum: RowChecksum,
     /// Number of the next block.
     blocks: u64,
-    /// Number of row versions in all blocks, including obsolete ones.
-    versions: u64,
+    /// Uncompressed size of all row versions, including obsolete ones and deletions.
+    version_bytes: u64,
     /// Log position of the last checkpoint.
     pub(crate) position: SnapshotMeta,
 }
@@ -119,7 +120,7 @@ impl StateStore {
             cluster_id,
             checksum: RowChecksum::default(),
             blocks: 0,
-            versions: 0,
+            version_bytes: 0,
             position,
         }
     }
@@ -151,9 +152,8 @@ impl StateStore {
             store.write(legacy.rows.into_iter().map(Ok), Some(&legacy.position), no_throttle)?;
             // After a downgrade, the marker makes the older release rebuild the store.
             store.kv.write(vec![legacy_format::unfinished()])?;
-            // The legacy items stay in sled. A huge count of row versions forces a compaction at
-            // the next snapshot, which drops them.
-            store.versions = u64::MAX;
+            // The legacy items stay in sled. A huge size forces a compaction, which drops them.
+            store.version_bytes = u64::MAX;
         }
 
         let mut rows = Vec::new();
@@ -180,12 +180,12 @@ impl StateStore {
         // The scan skips all blocks beyond this count, which were written after the checkpoint.
         self.blocks = checkpoint.blocks;
         // A changed row is appended to a later block, so it can have several versions. The checksum
-        // covers the latest ones, and the count of all versions decides when to compact.
+        // covers the latest ones, and the size of all versions decides when to compact.
         let mut checksum = RowChecksum::default();
-        let mut versions = 0;
+        let mut version_bytes = 0;
         self.for_each_version(&mut |block_number, key, value| {
             checksum.set(key, value, block_number);
-            versions += 1;
+            version_bytes += block::row_bytes(key, value) as u64;
             Ok(())
         })?;
         if checksum.count() != checkpoint.row_count || checksum.sum != checkpoint.row_sum {
@@ -197,7 +197,7 @@ impl StateStore {
         }
 
         self.checksum = checksum;
-        self.versions = versions;
+        self.version_bytes = version_bytes;
         self.position = checkpoint.position;
         Ok(())
     }
@@ -232,7 +232,8 @@ impl StateStore {
             // reads can skip the older versions. `blocks` is the number that the current block will
             // get.
             self.checksum.set(&key, &value, self.blocks);
-            self.versions = self.versions.saturating_add(1);
+            let row_bytes = block::row_bytes(&key, &value) as u64;
+            self.version_bytes = self.version_bytes.saturating_add(row_bytes);
             block::push(&mut block, &key, &value)?;
         }
 
@@ -277,9 +278,10 @@ impl StateStore {
         self.checksum.sum
     }
 
-    /// Returns whether obsolete row versions make up more than half of the store.
-    pub(crate) fn needs_compaction(&self) -> bool {
-        self.versions > 2 * self.row_count() + OLD_VERSIONS_MAX
+    /// Returns whether the obsolete row versions exceed the live rows by more than `allowed_bytes`.
+    pub(crate) fn needs_compaction(&self, allowed_bytes: u64) -> bool {
+        let live_bytes = self.checksum.bytes;
+        self.version_bytes - live_bytes > live_bytes + allowed_bytes
     }
 
     /// Calls `visit` with the latest version of every row. Stops at the first error.

@@ -1,9 +1,15 @@
 //! The sled implementation of the key-value interface.
 //!
-//! It works around two properties of sled. Its `flush` does not fsync on Linux, so `sync` fsyncs
-//! the files directly. And it can panic on corrupt files, so every call catches panics.
+//! It works around three properties of sled:
+//!
+//! - Its `flush` does not fsync on Linux, so `sync` fsyncs the files directly.
+//! - It can panic on corrupt files, so every call catches panics.
+//! - It evicts pages only after about 16,000 accesses (256 shards with 64 each, in `lru.rs`), whatever
+//!   their size. A scan, or a series of large writes, would leave the whole store in memory. The
+//!   database is therefore reopened whenever as many bytes as its cache may hold have passed through.
 
 use std::any::Any;
+use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::io;
 use std::ops::Bound;
@@ -13,7 +19,7 @@ use std::time::Duration;
 
 use crate::codec::invalid;
 use crate::disk::{Disk, Files, if_exists, quota_as_full, sync_directory};
-use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
+use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite, scan};
 
 /// Delay between attempts to open a database that is still closing.
 const LOCKED_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -72,12 +78,21 @@ impl KvBackend for SledBackend {
             .path(&path)
             .cache_capacity(self.cache_bytes)
             .flush_every_ms(Some(500));
-        let db = guard(|| Ok(open_unlocked(&config)?))?;
-        Ok(Box::new(SledKv { path, db: Some(db) }))
+        let db = RefCell::new(Some(guard(|| Ok(open_unlocked(&config)?))?));
+        let cache_bytes = self.cache_bytes;
+        Ok(Box::new(SledKv { path, config, db, cache_bytes, accessed_bytes: Cell::new(0) }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         if_exists(std::fs::remove_dir_all(self.files.dir.join(name))).map(drop)
+    }
+
+    fn bytes(&self, name: &str) -> io::Result<u64> {
+        let mut bytes = 0;
+        for path in paths_in(&self.files.dir.join(name))? {
+            bytes += if_exists(std::fs::metadata(path))?.map_or(0, |metadata| metadata.len());
+        }
+        Ok(bytes)
     }
 }
 
@@ -85,13 +100,36 @@ impl KvBackend for SledBackend {
 /// key-value interface. It fsyncs sled's files itself and converts sled's panics to errors.
 struct SledKv {
     path: PathBuf,
-    /// `None` only while it is dropped.
-    db: Option<sled::Db>,
+    config: sled::Config,
+    /// `None` if reopening the database has failed. The next call tries again.
+    db: RefCell<Option<sled::Db>>,
+    cache_bytes: u64,
+    /// Size of the values that were written or scanned since the database was opened.
+    accessed_bytes: Cell<u64>,
 }
 
 impl SledKv {
+    /// Runs a call into the database, after reopening it if its cache may be over the limit.
     fn guarded<T>(&self, call: impl FnOnce(&sled::Db) -> io::Result<T>) -> io::Result<T> {
-        guard(|| call(self.db.as_ref().ok_or_else(|| invalid("the state store is closed"))?))
+        guard(|| {
+            let mut db = self.db.borrow_mut();
+            if let Some(open_db) = &*db
+                && self.accessed_bytes.get() >= self.cache_bytes
+            {
+                // Closing the database flushes it too, but reports no error.
+                open_db.flush()?;
+                *db = None;
+                self.accessed_bytes.set(0);
+            }
+            match &*db {
+                Some(open_db) => call(open_db),
+                None => call(db.insert(open_unlocked(&self.config)?)),
+            }
+        })
+    }
+
+    fn count_access(&self, value: &[u8]) {
+        self.accessed_bytes.update(|bytes| bytes + value.len() as u64);
     }
 }
 
@@ -100,7 +138,10 @@ impl KvStore for SledKv {
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
             match value {
-                Some(value) => batch.insert(key, value),
+                Some(value) => {
+                    self.count_access(&value);
+                    batch.insert(key, value);
+                }
                 None => batch.remove(key),
             }
         }
@@ -114,11 +155,11 @@ impl KvStore for SledKv {
     fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs> {
         self.guarded(|db| {
             let after = db.range::<&[u8], _>((Bound::Excluded(key), Bound::Unbounded));
-            let rows = after.take(SCAN_ROWS_MAX).map(|row| {
+            scan(after.map(|row| {
                 let (key, value) = row?;
+                self.count_access(&value);
                 Ok((key.to_vec(), value.to_vec()))
-            });
-            rows.collect()
+            }))
         })
     }
 
@@ -146,17 +187,26 @@ impl Drop for SledKv {
     }
 }
 
+/// Lists the files of a sled directory, and its subdirectories after their contents. A listed file
+/// may be gone when it is used, because sled deletes outdated blobs and snapshots in the background.
+fn paths_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            paths.extend(paths_in(&entry.path())?);
+        }
+        paths.push(entry.path());
+    }
+    Ok(paths)
+}
+
 /// Fsyncs a sled directory: its files, its subdirectories, the directory itself and its parent.
 fn sync_recursively(path: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(path)? {
-        let entry = entry?.path();
-        if entry.is_dir() {
-            // sled has one subdirectory: `blobs`.
-            for blob in std::fs::read_dir(&entry)? {
-                sync_if_exists(&blob?.path())?;
-            }
+    for file_path in paths_in(path)? {
+        if let Some(file) = if_exists(File::open(file_path))? {
+            file.sync_all()?;
         }
-        sync_if_exists(&entry)?;
     }
 
     sync_directory(path)?;
@@ -164,14 +214,6 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
         sync_directory(parent)?;
     }
     Ok(())
-}
-
-/// Fsyncs a file that was listed earlier. sled deletes outdated blobs and snapshots in the background.
-fn sync_if_exists(path: &Path) -> io::Result<()> {
-    match if_exists(File::open(path))? {
-        Some(file) => file.sync_all(),
-        None => Ok(()),
-    }
 }
 
 /// Opens a database, and retries while its file is locked.

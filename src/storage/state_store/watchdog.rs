@@ -105,6 +105,10 @@ impl KvBackend for WatchdogBackend {
         self.backend.remove(name)
     }
 
+    fn bytes(&self, name: &str) -> io::Result<u64> {
+        self.backend.bytes(name)
+    }
+
     fn is_hung(&self) -> bool {
         self.detector.is_hung()
     }

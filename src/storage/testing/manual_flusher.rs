@@ -47,14 +47,29 @@ pub fn open_with_snapshots(
     log: &LogFacts<'_>,
     fatal: Fatal,
 ) -> io::Result<(StateMachine, MachineHandle, ManualFlusher)> {
-    let backend = Box::new(FileBackend(stores));
-    // A zero interval disables throttling. Small batches make most checkpoints span multiple
-    // batches.
-    let batch_interval = Duration::ZERO;
-    let batch_rows_max = 16;
-    let options =
-        Options { batch_interval, batch_rows_max, ..Options::new(PathBuf::new(), cluster_id) };
-    recovery::open_in(backend, &options, snapshots, log, fatal).map(with_handles)
+    open_with_options(snapshots, stores, &options(cluster_id), log, fatal)
+}
+
+/// Returns the options of [`open`]. A zero interval disables throttling. Small batches make most
+/// checkpoints span multiple batches, and a small allowance lets short runs reach a compaction.
+pub(crate) fn options(cluster_id: u128) -> Options {
+    Options {
+        batch_interval: Duration::ZERO,
+        batch_rows_max: 16,
+        obsolete_bytes_allowed: 64 * 1024,
+        ..Options::new(PathBuf::new(), cluster_id)
+    }
+}
+
+pub(crate) fn open_with_options(
+    snapshots: Arc<Snapshots>,
+    stores: Arc<dyn Files>,
+    options: &Options,
+    log: &LogFacts<'_>,
+    fatal: Fatal,
+) -> io::Result<(StateMachine, MachineHandle, ManualFlusher)> {
+    recovery::open_in(Box::new(FileBackend(stores)), options, snapshots, log, fatal)
+        .map(with_handles)
 }
 
 /// Opens a state machine with sled and the default batch size, in the data directory `dir`.
@@ -139,6 +154,10 @@ impl KvBackend for FileBackend {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         if self.0.list()?.iter().any(|known| known == name) { self.0.remove(name) } else { Ok(()) }
+    }
+
+    fn bytes(&self, name: &str) -> io::Result<u64> {
+        self.0.open(name)?.size()
     }
 }
 

@@ -309,8 +309,9 @@ fn snapshot_encoding_is_stable() {
 #[test]
 fn current_and_identity_file_encodings_are_stable() {
     let dir = directory();
-    let generations =
-        crate::state_store::generations::Generations { backend: Box::new(backend(dir.path())) };
+    let mut generations =
+        crate::state_store::generations::Generations::open(Box::new(backend(dir.path())), true)
+            .expect("the directory opens");
     generations.switch("state-12").expect("the generation is switched");
     let pointer = std::fs::read(dir.path().join("CURRENT")).expect("the file is readable");
     assert_eq!(hex(&pointer), "01430800000073746174652d3132d7ac2bc5");

@@ -103,6 +103,10 @@ impl KvBackend for FullBackend {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.0.remove(name)
     }
+
+    fn bytes(&self, name: &str) -> io::Result<u64> {
+        self.0.bytes(name)
+    }
 }
 
 #[tokio::test]

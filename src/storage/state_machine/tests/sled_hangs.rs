@@ -64,6 +64,10 @@ impl KvBackend for HangingBackend {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.0.remove(name)
     }
+
+    fn bytes(&self, name: &str) -> io::Result<u64> {
+        self.0.bytes(name)
+    }
 }
 
 struct HangingKv(Box<dyn KvStore>, CallGate);

@@ -67,23 +67,6 @@ fn large_flush_is_atomic() {
 }
 
 #[test]
-fn obsolete_rows_trigger_compaction() {
-    let dir = directory();
-    let mut store = create_store(&backend(dir.path()));
-    let mut machine = model(300);
-    write(&mut store, machine.take_changes(), Some(&at(300)));
-    let mut writes = 0;
-    while !store.needs_compaction() {
-        machine.mark_all();
-        write(&mut store, machine.take_changes(), Some(&at(300)));
-        writes += 1;
-    }
-    let rows = image(&machine).len();
-    assert!(writes * rows > 1_000 && (writes - 2) * rows < 1_000, "{writes} times {rows}");
-    assert_eq!(store.row_count(), rows as u64);
-}
-
-#[test]
 fn marking_all_rows_dirty_fills_empty_store() {
     let dir = directory();
     let backend = backend(dir.path());
@@ -126,24 +109,6 @@ async fn interrupted_flush_keeps_previous_checkpoint() {
     node.close();
     let node = open(dir.path(), 1, 130);
     assert_eq!((node.applied(), node.image()), (Some(130), image(&model(130))));
-}
-
-#[tokio::test]
-async fn snapshot_compacts_state_store() {
-    let dir = directory();
-    let mut node = open(dir.path(), 1, 900);
-    node.apply(1..=20).await;
-    node.snapshot().await;
-    let first = store_dir(dir.path());
-    for last in (40..=900).step_by(20) {
-        node.apply(last - 19..=last).await;
-        node.snapshot().await;
-    }
-    node.close();
-    assert_ne!(store_dir(dir.path()), first);
-    let node = open(dir.path(), 1, 900);
-    assert!(!node.handle.was_rebuilt());
-    assert_eq!((node.applied(), node.image()), (Some(900), image(&model(900))));
 }
 
 #[tokio::test]
