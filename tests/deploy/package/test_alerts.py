@@ -34,7 +34,7 @@ HEALTHY: Node = {
     "oarlock_term": (1, 0),
     "oarlock_is_leader": (1, 0),
     "oarlock_log_applied_index": (100, 0),
-    "oarlock_snapshot_index": (0, 0),
+    "oarlock_snapshot_bytes": (0, 0),
     'oarlock_build{version="1"}': (1, 0),
     CLUSTER_ID: (1, 0),
     'oarlock_limit_max{limit="streams"}': (100, 0),
@@ -121,7 +121,8 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("", 20, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("IssuerKeysStale", 40, first_node({'oarlock_issuer_keys_age_seconds{name="github"}': (DAY, 60)})),
     ("", 60, first_node({'oarlock_issuer_keys_age_seconds{name="github"}': (0, 60)})),
-    ("NoSnapshot", 20, first_node({"oarlock_log_last_index": (600_000, 0)})),
+    ("NoSnapshot", 20, first_node({"oarlock_log_bytes": (400_000_000, 0)})),
+    ("", 20, first_node({"oarlock_log_bytes": (400_000_000, 0), "oarlock_snapshot_bytes": (50_000_000, 0)})),
     # promtool's clock starts at 0.
     ("NoBackup", 26 * 60, first_node({LAST_BACKUP: (-2 * DAY, 0)})),
     ("FarBehind", 10, first_node({"oarlock_log_applied_index": (20_000, 0)})),

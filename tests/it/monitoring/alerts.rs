@@ -342,7 +342,7 @@ fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
     }
     let hangs = with(now, "oarlock_view_hangs", "", 1.0);
     let missing = with(now, "oarlock_freezes_missing", "", 1.0);
-    let grows = with(now, "oarlock_log_last_index", "", 600_000.0);
+    let grows = with(now, "oarlock_log_bytes", "", 400e6);
     let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
     let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
     #[rustfmt::skip]

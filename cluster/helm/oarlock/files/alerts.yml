@@ -223,14 +223,14 @@ groups:
             manually meanwhile.
           runbook: docs/operations/runbooks.md#oarlockfreezemissing
       - alert: OarlockNoSnapshot
-        # Ten times the default of snapshot_log_entries. Raise it if you raise that setting.
+        # Snapshots keep the log below 320 MiB or ten times the snapshot, whichever is larger. Raise the
+        # first figure if log_segment_bytes is above 64 MiB.
         expr: >-
-          oarlock_log_last_index{job="oarlock"} - oarlock_snapshot_index{job="oarlock"} > 500000
-          unless changes(oarlock_snapshot_index{job="oarlock"}[1h]) > 0
+          oarlock_log_bytes{job="oarlock"} > clamp_min(10 * oarlock_snapshot_bytes{job="oarlock"}, 320 * 1024 * 1024)
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} takes no snapshots, so its log will fill the disk"
+          summary: "{{ $labels.instance }} takes too few snapshots, so its log will fill the disk"
           description: >-
             Check its log and its disk, and restart it.
           runbook: docs/operations/runbooks.md#oarlocknosnapshot

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::metrics::number;
-use super::reports::{NodeReport, cluster_views, comma_separated, unless_incomplete};
+use super::reports::{NodeReport, comma_separated, unless_incomplete};
 use super::{Check, Finding, fail, pass, warn};
 
-/// Ten times the usual number of entries between snapshots. Matches `OarlockNoSnapshot` in
-/// `cluster/alerts.yml`.
-const SNAPSHOT_WARN_ENTRIES: u64 = 500_000;
+const MIB: i64 = 1024 * 1024;
+/// A node that takes snapshots keeps its log below the larger of this size and the following multiple
+/// of its snapshot. Both match `OarlockNoSnapshot` in `cluster/alerts.yml`.
+const LOG_WARN_BYTES: i64 = 320 * MIB;
+const LOG_WARN_PER_SNAPSHOT_BYTE: i64 = 10;
 
 /// The metric whose labels contain a node's version.
 const BUILD_METRIC: &str = "oarlock_build{";
@@ -124,13 +126,19 @@ fn disks(reports: &[NodeReport]) -> Finding {
 
 /// Checks that snapshots are being taken. Without them, the log grows until the disk is full.
 fn snapshots(reports: &[NodeReport]) -> Finding {
-    for view in cluster_views(reports) {
-        let entries = view.last_log_index.saturating_sub(view.snapshot_index);
-        if entries > SNAPSHOT_WARN_ENTRIES {
+    for NodeReport { address, metrics, .. } in reports {
+        let log_bytes = number(metrics, "oarlock_log_bytes").unwrap_or(0);
+        let snapshot_bytes = number(metrics, "oarlock_snapshot_bytes").unwrap_or(0);
+        if log_bytes > LOG_WARN_BYTES.max(LOG_WARN_PER_SNAPSHOT_BYTE.saturating_mul(snapshot_bytes))
+        {
             return warn(
-                format!("node {} has {entries} log entries since its last snapshot", view.node_id),
-                "unless the node is very busy, snapshots are failing and its log will fill the \
-                 disk; check its log output and its disk, and restart it",
+                format!(
+                    "the log of {address} has {} MiB, but its snapshot only {} MiB",
+                    log_bytes / MIB,
+                    snapshot_bytes / MIB
+                ),
+                "unless log_segment_bytes is that large, the node takes too few snapshots and its \
+                 log will fill the disk; check its log output and its disk, and upgrade or restart it",
             );
         }
     }
@@ -147,7 +155,7 @@ fn snapshots(reports: &[NodeReport]) -> Finding {
             );
         }
     }
-    pass("no node has a long log since its last snapshot")
+    pass("no node has a large log")
 }
 
 /// Checks that all nodes run the same release.
@@ -200,6 +208,17 @@ mod tests {
         for Check { check, finding } in examine(&reports) {
             let is_checked = matches!(check, "disks" | "builds");
             assert_eq!(finding.verdict == Verdict::Pass, is_checked, "{check}: {finding:?}");
+        }
+    }
+
+    #[test]
+    fn log_is_judged_by_its_bytes_relative_to_its_snapshot() {
+        for (log_mib, snapshot_mib, verdict) in
+            [(300, 0, Verdict::Pass), (400, 10, Verdict::Warn), (400, 50, Verdict::Pass)]
+        {
+            let (log, snapshot) = (log_mib * MIB, snapshot_mib * MIB);
+            let metrics = format!("oarlock_log_bytes {log}\noarlock_snapshot_bytes {snapshot}\n");
+            assert_eq!(snapshots(&[reporting(1, &metrics)]).verdict, verdict, "{metrics}");
         }
     }
 
