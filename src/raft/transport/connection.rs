@@ -12,6 +12,7 @@
 //! the peer, so that error means an unknown outcome, not a failure.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::identity;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -128,7 +129,7 @@ impl PeerConnection {
             let inflight = Arc::clone(&inflight);
             async move {
                 let result = tokio::select! {
-                    result = frame::write_frames(frame_queue, stream.writer) => result,
+                    result = frame::write_frames(frame_queue, stream.writer, identity) => result,
                     result = read_responses(stream.reader, &inflight, on_pong) => result,
                     // Pinging cannot fail: it ends only when the writer has closed the queue.
                     () = keep_pinging(&timed_ids, frames) => Ok(()),
@@ -164,7 +165,13 @@ impl PeerConnection {
         };
 
         // If the frame cannot be queued, dropping this value unregisters the request.
-        let pending = PendingResponse { reply_rx, id, connection: self, cancel_on_drop: false };
+        let pending = PendingResponse {
+            reply_rx,
+            id,
+            request_bytes: frame.len(),
+            connection: self,
+            cancel_on_drop: false,
+        };
         pending.connection.frames.send(frame).await.map_err(|_| broken())?;
         Ok(pending)
     }
@@ -224,6 +231,8 @@ impl ReverseConnections {
 pub(super) struct PendingResponse {
     reply_rx: oneshot::Receiver<Response>,
     id: u64,
+    /// The size of the request's frame.
+    pub(super) request_bytes: usize,
     pub(super) connection: PeerConnection,
     cancel_on_drop: bool,
 }

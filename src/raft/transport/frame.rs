@@ -182,23 +182,25 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], kind: u8) -> io::Result<(u64, T)> {
     Ok((u64::from_le_bytes(*id), codec::decode(message)?))
 }
 
-/// Writes queued frames until the queue is closed or a write fails.
-pub(super) async fn write_frames(
-    mut queue: mpsc::Receiver<Vec<u8>>,
+/// Writes queued messages until the queue is closed or a write fails. `encode` turns a message into
+/// its frame, only when the earlier writes have completed.
+pub(super) async fn write_frames<T>(
+    mut queue: mpsc::Receiver<T>,
     mut writer: impl AsyncWrite + Unpin,
+    encode: impl Fn(T) -> Vec<u8>,
 ) -> io::Result<()> {
     let mut batch = Vec::new();
-    while let Some(mut last_frame) = queue.recv().await {
+    while let Some(mut last_frame) = queue.recv().await.map(&encode) {
         // Reuse the buffer, but release the memory that a large frame needed.
         batch.clear();
         batch.shrink_to(2 * WRITE_BYTES);
 
         // Add the frames that are already queued, to save system calls.
         while batch.len() + last_frame.len() < WRITE_BYTES
-            && let Ok(next_frame) = queue.try_recv()
+            && let Ok(next_message) = queue.try_recv()
         {
             batch.extend_from_slice(&last_frame);
-            last_frame = next_frame;
+            last_frame = encode(next_message);
         }
 
         // A single frame is written without a copy.

@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock;
+use crate::entry_size::ENTRY_BYTES_MAX;
 use crate::transport::append_pacing::AppendPacer;
 use crate::transport::append_timeout;
 use crate::transport::channel::PeerChannel;
@@ -45,6 +46,11 @@ use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
 /// Maximum number of appends in flight to one follower. Further entries wait in openraft, which may
 /// merge them into one request.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
+
+/// No append is sent to a follower while this many bytes are in flight to it. They take memory on
+/// the leader if the link is slow, and on the follower if its disk is. The batcher has less in
+/// flight, so this limit delays only a follower that lags.
+const APPEND_BYTES_IN_FLIGHT_MAX: usize = 4 * ENTRY_BYTES_MAX;
 
 /// Maximum number of snapshot chunks in flight. Pipelining hides the round trip, and the limit
 /// bounds the receiver's memory.
@@ -242,7 +248,9 @@ where
     /// Waits for a response, or for the next request if the pipeline has capacity. Cancellation
     /// safe.
     async fn next_event(&mut self) -> AppendEvent<io::Result<Response>> {
-        let is_full = self.inflight.len() >= APPENDS_IN_FLIGHT_MAX;
+        let bytes: usize = self.inflight.iter().map(|append| append.response.request_bytes).sum();
+        let is_full =
+            self.inflight.len() >= APPENDS_IN_FLIGHT_MAX || bytes >= APPEND_BYTES_IN_FLIGHT_MAX;
         let is_idle = self.inflight.is_empty();
 
         // The timeout runs from the last response, because an append also waits for earlier ones.

@@ -47,7 +47,9 @@ const ORDERED_REQUESTS_MAX: usize = 256;
 /// Maximum number of appends per connection that Raft processes concurrently.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// Maximum number of responses that wait to be written to one connection.
+/// Maximum number of responses that wait to be written to one connection. They wait unencoded, because
+/// a response then shares its payloads and metadata with the state machine. Its frame is a copy, and
+/// has a megabyte for each reader of a large value.
 const QUEUED_RESPONSES_MAX: usize = 4096;
 
 /// The reason why a connection ended abnormally: the peer was rejected, or I/O failed.
@@ -91,10 +93,12 @@ pub(super) async fn run(
         is_member: Arc::default(),
     };
 
+    let encode = |(id, response)| encode_response(purpose, id, &response);
+
     // The handshake is not repeated, so the connection closes as soon as its result is outdated.
     let guard = session.peer.as_ref().map(|peer| &peer.guard);
     tokio::select! {
-        result = frame::write_frames(response_queue, writer) => Ok(result?),
+        result = frame::write_frames(response_queue, writer, encode) => Ok(result?),
         result = session.read_requests(&mut reader, ordered_requests) => Ok(result?),
         () = session.handle_in_order(ordered_queue) => Ok(()),
         () = displaced(guard) => {
@@ -115,7 +119,7 @@ struct PeerSession {
     peer: Option<Arc<InboundPeer>>,
     local: Arc<LocalNode>,
     handlers: Arc<Handlers>,
-    responses: mpsc::Sender<Vec<u8>>,
+    responses: mpsc::Sender<(u64, Response)>,
     /// Forwarded requests in progress, by request id, so that the peer can cancel them.
     forwarded_requests: Arc<Mutex<BTreeMap<u64, AbortHandle>>>,
     /// Set once the peer was found in the membership. It is never cleared, because removing a
@@ -161,7 +165,7 @@ impl PeerSession {
             match (self.purpose, request) {
                 (_, Request::Ping) => {
                     self.note_ping(unconfirmed_peer.take());
-                    self.send_response(id, &Response::Pong).await;
+                    self.send_response(id, Response::Pong).await;
                 }
                 // The peer's committed entries differ. 0 stands for an unidentified process.
                 (_, Request::Diverged) => {
@@ -230,7 +234,7 @@ impl PeerSession {
         let session = self.clone();
         tasks.spawn(async move {
             let response = session.handle(request).await;
-            session.send_response(id, &response).await;
+            session.send_response(id, response).await;
         });
         Ok(())
     }
@@ -249,15 +253,8 @@ impl PeerSession {
     }
 
     /// Queues a response. Waits while the queue is full, at most until the connection closes.
-    async fn send_response(&self, id: u64, response: &Response) {
-        // The peer would close the connection at an oversized frame, and fail all other requests.
-        let mut frame = wire::response(id, response);
-        if frame.len() > self.purpose.frame_bytes_max() {
-            let message = format!("a response of {} bytes exceeds the size limit", frame.len());
-            frame = wire::response(id, &Response::Failed(message));
-        }
-
-        let _ = self.responses.send(frame).await;
+    async fn send_response(&self, id: u64, response: Response) {
+        let _ = self.responses.send((id, response)).await;
     }
 
     /// Returns whether the peer is a member. A valid certificate may be issued for any id.
@@ -280,7 +277,7 @@ impl PeerSession {
         if let Some(count) = self.handlers.late_request.get() {
             count();
         }
-        self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
+        self.send_response(id, Response::Call(Err(ServiceError::NotLeader(None)))).await;
     }
 
     /// Spawns the task for a forwarded client request.
@@ -294,20 +291,20 @@ impl PeerSession {
         // Only members may forward requests. The error is retryable, because this node may not have
         // received a new member's entry yet.
         if !self.is_peer_member() {
-            self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
+            self.send_response(id, Response::Call(Err(ServiceError::NotLeader(None)))).await;
             return;
         }
         if lock(&self.forwarded_requests).len() >= FORWARDED_REQUESTS_MAX {
             let reason = format!(
                 "too many forwarded requests from one node (limit {FORWARDED_REQUESTS_MAX})"
             );
-            self.send_response(id, &Response::Call(Err(ServiceError::Overloaded(reason)))).await;
+            self.send_response(id, Response::Call(Err(ServiceError::Overloaded(reason)))).await;
             return;
         }
 
         // The service has not started yet.
         let Some(handler) = self.handlers.call.get() else {
-            self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
+            self.send_response(id, Response::Call(Err(ServiceError::NotLeader(None)))).await;
             return;
         };
 
@@ -318,7 +315,7 @@ impl PeerSession {
         if is_timed(id)
             && let Some(result) = call.as_mut().now_or_never()
         {
-            self.send_response(id, &Response::Call(result)).await;
+            self.send_response(id, Response::Call(result)).await;
             return;
         }
 
@@ -328,7 +325,7 @@ impl PeerSession {
         let task = tasks.spawn(async move {
             let result = call.await;
             lock(&session.forwarded_requests).remove(&id);
-            session.send_response(id, &Response::Call(result)).await;
+            session.send_response(id, Response::Call(result)).await;
         });
         forwarded_requests.insert(id, task);
     }
@@ -355,7 +352,7 @@ impl PeerSession {
 
         let mut responses = std::pin::pin!(pending_responses.buffered(APPENDS_IN_FLIGHT_MAX));
         while let Some((id, response)) = responses.next().await {
-            self.send_response(id, &response).await;
+            self.send_response(id, response).await;
         }
     }
 
@@ -370,7 +367,7 @@ impl PeerSession {
         let mut assembler = SnapshotAssembler::default();
         while let Some((id, request)) = queue.recv().await {
             let result = async { assembler.handle(request, self.handlers.raft()?).await };
-            self.send_response(id, &response_or_failure(result.await)).await;
+            self.send_response(id, response_or_failure(result.await)).await;
         }
     }
 
@@ -436,6 +433,16 @@ impl PeerSession {
         let handler = self.handlers.bootstrap.get().ok_or("the peer is still starting")?;
         handler(offer).await
     }
+}
+
+fn encode_response(purpose: Purpose, id: u64, response: &Response) -> Vec<u8> {
+    // The peer would close the connection at an oversized frame, and fail all other requests.
+    let frame = wire::response(id, response);
+    if frame.len() > purpose.frame_bytes_max() {
+        let message = format!("a response of {} bytes exceeds the size limit", frame.len());
+        return wire::response(id, &Response::Failed(message));
+    }
+    frame
 }
 
 fn response_or_failure(result: io::Result<Response>) -> Response {

@@ -1,11 +1,13 @@
 //! Tests of write coalescing, and of the limits and checks on reading frames.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -51,7 +53,7 @@ async fn queued_frames_are_coalesced_into_one_write() {
     }
     drop(frames);
     let writes = Writes::default();
-    write_frames(queue, writes.clone()).await.expect("the frames are written");
+    write_frames(queue, writes.clone(), |frame| frame).await.expect("the frames are written");
     let bytes = 1000 * wire::request(0, &Request::Ping).len();
     assert_eq!(*writes.0.lock().expect("no thread panicked"), [bytes]);
 }
@@ -65,8 +67,25 @@ async fn large_frame_ends_write_coalescing() {
     }
     drop(frames);
     let writes = Writes::default();
-    write_frames(queue, writes.clone()).await.expect("the frames are written");
+    write_frames(queue, writes.clone(), |frame| frame).await.expect("the frames are written");
     assert_eq!(*writes.0.lock().expect("no thread panicked"), [20 + large.len(), 10]);
+}
+
+#[tokio::test]
+async fn queued_messages_stay_unencoded_while_peer_does_not_read() {
+    let (messages, queue) = mpsc::channel(100);
+    for _ in 0..100 {
+        messages.try_send(1024 * 1024).expect("the channel has room");
+    }
+    let encoded_count = Cell::new(0);
+    let encode = |bytes| {
+        encoded_count.update(|count| count + 1);
+        vec![0; bytes]
+    };
+
+    let (near, _far) = tokio::io::duplex(1024);
+    assert!(write_frames(queue, near, encode).now_or_never().is_none());
+    assert_eq!(encoded_count.get(), 1);
 }
 
 #[tokio::test]

@@ -1,11 +1,16 @@
 //! Tests of Raft RPCs: their order, and the connection that each one uses.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use oarlock_core::command::{Entry, LEVEL, Message, Txn};
+use oarlock_core::ids::Payload;
+use oarlock_core::time::LeaseTime;
 use oarlock_storage::snapshot::SnapshotFile;
-use oarlock_storage::types::{Member, TypeConfig};
+use oarlock_storage::types::{Member, Proposal, TypeConfig};
+use openraft::EntryPayload;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
@@ -93,6 +98,38 @@ async fn pipelined_appends_keep_their_order() {
     assert_eq!(responses, expected);
     let expected: Vec<_> = (0..200).map(Some).collect();
     assert_eq!(node.raft.appended(), expected);
+}
+
+/// Returns an append of one entry with slightly more than 4 MiB of messages.
+fn large_append(index: u64) -> AppendEntriesRequest<TypeConfig> {
+    let payload = Payload::new(&vec![7; 64 * 1024]).expect("the payload is valid");
+    let messages = vec![Message { channel: payload.clone(), body: payload }; 8];
+    let command = (LeaseTime(0), Txn { messages, ..Txn::new(Vec::new()) }.into());
+    let entry = Entry { level: LEVEL, wall_ms: 0, commands: vec![command; 4] };
+
+    let mut request = append(index);
+    request.entries[0].payload = EntryPayload::Normal(Proposal::new(entry));
+    request
+}
+
+#[tokio::test]
+async fn large_appends_in_flight_are_limited_by_their_bytes() {
+    let node = Node::start(2).await;
+    let mut network = client(peers(&node), &node).await;
+    let taken_count = Arc::new(AtomicU64::new(0));
+    let input = stream::iter(0..8).map({
+        let taken_count = Arc::clone(&taken_count);
+        move |_| large_append(taken_count.fetch_add(1, Ordering::Relaxed))
+    });
+    let mut responses = network.stream_append(input, option()).await.expect("the stream opens");
+
+    // The follower's disk completes one append at a time, and each makes room for another one.
+    for completed_count in 1..=8 {
+        node.raft.disk.add_permits(1);
+        let response = responses.next().await.expect("the stream continues");
+        assert_eq!(response.expect("a response"), Ok(Some(log_id(completed_count - 1))));
+        assert!(taken_count.load(Ordering::Relaxed) < completed_count + 4);
+    }
 }
 
 #[tokio::test]
