@@ -23,9 +23,10 @@ pub struct Cursor {
 
 impl Cursor {
     /// Registers a reader of the events from `from_revision` on that match one of `interests`.
+    /// `None` stands for the next revision.
     pub(super) fn open(
         shared_buffer: Arc<Mutex<Buffer>>,
-        from_revision: u64,
+        from_revision: Option<u64>,
         interests: impl IntoIterator<Item = Interest>,
     ) -> Self {
         let interests: BTreeMap<_, _> =
@@ -34,6 +35,7 @@ impl Cursor {
 
         // The index has not examined past events for this reader, so any of them may concern it.
         let mut buffer = lock(&shared_buffer);
+        let from_revision = from_revision.unwrap_or(buffer.next_revision);
         let starts_in_past = from_revision < buffer.next_revision;
         let unread_revisions =
             if starts_in_past { Some(from_revision..=buffer.next_revision - 1) } else { None };

@@ -21,10 +21,13 @@
 //! - One team's burst replaces the whole ring within a second, and would end the watches that other
 //!   teams try to resume. Lock events therefore move from the ring to an archive, which evicts those
 //!   of the busiest prefixes and records which prefixes have lost events.
+//!
+//! The limits count events, so `trim` removes the large parts that no reader can get.
 
 mod archive;
 mod cursor;
 mod readers;
+mod trim;
 
 #[cfg(test)]
 mod tests;
@@ -43,6 +46,10 @@ pub use self::readers::{Interest, InterestKind};
 
 /// The ring has this many times the capacity of the archive.
 const RING_TO_ARCHIVE: usize = 4;
+
+/// Read messages are erased each time this many bytes have been published. That visits all readers,
+/// which would be too expensive for every message.
+const ERASE_AFTER_BYTES: usize = 1024 * 1024;
 
 /// Consecutive events in the buffer, such as those of one log entry.
 pub type Batch = Arc<Vec<Event>>;
@@ -94,6 +101,10 @@ struct Buffer {
     ring_start_revision: u64,
     /// The revision of the next event.
     next_revision: u64,
+    /// The messages before this revision have been erased.
+    erased_before_revision: u64,
+    /// Size of the messages that were added since [`Self::erase_read_messages`] has last run.
+    new_message_bytes: usize,
     archive: EventArchive,
     readers: Readers,
 }
@@ -125,15 +136,32 @@ impl Buffer {
         }
     }
 
+    /// Erases the messages that every reader has passed. Unlike a watch, a subscription cannot start
+    /// in the past, so no client can receive them anymore.
+    fn erase_read_messages(&mut self) {
+        let first_unread = self.readers.first_pending().unwrap_or(self.next_revision);
+        let start = self.batches_before(self.erased_before_revision);
+        let end = self.batches_before(first_unread);
+        if start < end {
+            self.ring.range_mut(start..end).for_each(trim::erase_messages);
+            self.erased_before_revision = first_unread;
+        }
+        self.new_message_bytes = 0;
+    }
+
+    /// Returns the number of batches in the ring that end before a revision.
+    fn batches_before(&self, revision: u64) -> usize {
+        self.ring
+            .partition_point(|batch| batch.last().is_none_or(|last| last.revision.0 < revision))
+    }
+
     /// Returns the first batch of the ring that has events at or after a revision.
     fn read_ring(&self, from_revision: u64) -> FoundEvents {
         if from_revision < self.ring_start_revision {
             return FoundEvents::Gap { oldest: self.ring_start_revision };
         }
 
-        let first_unread = self.ring.partition_point(|batch| {
-            batch.last().is_none_or(|last| last.revision.0 < from_revision)
-        });
+        let first_unread = self.batches_before(from_revision);
         let Some(batch) = self.ring.get(first_unread) else { return FoundEvents::Nothing };
         FoundEvents::Events(UnreadEvents { batch: Arc::clone(batch), from_revision })
     }
@@ -162,6 +190,8 @@ impl RecentEvents {
             start_revision: next_revision,
             ring_start_revision: next_revision,
             next_revision,
+            erased_before_revision: next_revision,
+            new_message_bytes: 0,
             archive: EventArchive::new(events_max / RING_TO_ARCHIVE),
             readers: Readers::default(),
         };
@@ -175,6 +205,11 @@ impl RecentEvents {
     pub(crate) fn push(&self, mut events: Vec<Event>) {
         // The limit counts events, so spare capacity would be unbounded.
         events.shrink_to_fit();
+        let mut message_bytes = 0;
+        for event in &mut events {
+            trim::trim_metadata(&mut event.kind);
+            message_bytes += trim::message_bytes(&event.kind);
+        }
 
         // An entry without events concerns no reader.
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
@@ -191,6 +226,10 @@ impl RecentEvents {
         buffer.ring_event_count += events.len();
         buffer.ring.push_back(Arc::new(events));
         buffer.evict();
+        buffer.new_message_bytes += message_bytes;
+        if buffer.new_message_bytes >= ERASE_AFTER_BYTES {
+            buffer.erase_read_messages();
+        }
         drop(buffer);
 
         self.next_revision_tx.send_replace(next_revision);
@@ -216,13 +255,19 @@ impl RecentEvents {
         lock(&self.buffer).next_revision
     }
 
-    /// Opens a cursor at a revision.
+    /// Opens a cursor at a revision. Earlier messages may have been erased, so a reader of messages
+    /// needs [`Self::cursor_from_now`].
     pub fn cursor(
         &self,
         from_revision: u64,
         interests: impl IntoIterator<Item = Interest>,
     ) -> Cursor {
-        Cursor::open(Arc::clone(&self.buffer), from_revision, interests)
+        Cursor::open(Arc::clone(&self.buffer), Some(from_revision), interests)
+    }
+
+    /// Opens a cursor at the next revision. It selects no events until it gets an interest.
+    pub fn cursor_from_now(&self) -> Cursor {
+        Cursor::open(Arc::clone(&self.buffer), None, [])
     }
 
     /// Returns the first events at or after a revision, for a reader that needs every event and

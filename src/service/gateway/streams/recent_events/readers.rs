@@ -117,7 +117,14 @@ impl Readers {
             reader.pending = None;
             return None;
         }
-        Some(from_revision.max(*pending.start()))
+        let first_pending = from_revision.max(*pending.start());
+        reader.pending = Some(first_pending..=*pending.end());
+        Some(first_pending)
+    }
+
+    /// Returns the lowest revision that any reader has yet to read.
+    pub(super) fn first_pending(&self) -> Option<u64> {
+        self.by_id.values().filter_map(|reader| Some(*reader.pending.as_ref()?.start())).min()
     }
 
     #[cfg(test)]

@@ -1,10 +1,14 @@
 //! Tests of the event buffer: which cursors are woken, and when they are notified of a gap.
 
 use futures_util::FutureExt as _;
+use oarlock_core::command::Message;
 use oarlock_core::event::{Event, EventKind};
-use oarlock_core::ids::{LockName, Revision, SessionId};
+use oarlock_core::ids::{LockName, Metadata, Owner, Payload, Revision, SessionId};
 
-use super::{Cursor, FoundEvents, Interest, InterestKind, RecentEvents, lock, watched_lock};
+use super::{
+    Cursor, ERASE_AFTER_BYTES, FoundEvents, Interest, InterestKind, RecentEvents, lock, trim,
+    watched_lock,
+};
 use crate::gateway::reads::matches_any_prefix;
 
 fn events(revisions: std::ops::RangeInclusive<u64>) -> Vec<Event> {
@@ -220,4 +224,63 @@ fn cursor_returns_every_event_after_its_last_gap() {
             assert_eq!(found, expected.collect::<Vec<_>>(), "{watched:?} from {from}");
         }
     }
+}
+
+#[test]
+fn buffer_retains_only_watched_entries_of_large_metadata() {
+    let recent = RecentEvents::new(0, 10);
+    let watched = Metadata::default().with("oarlock.as", "job-7").expect("the metadata is valid");
+    let metadata = watched.with("plan", &"x".repeat(4_000)).expect("the metadata is valid");
+    let owner = Owner::new("me").expect("the owner is valid");
+    let queued = |metadata| {
+        let (name, owner) = (name("a"), owner.clone());
+        let kind = EventKind::Queued { name, owner, metadata, queue_length: 1 };
+        vec![Event { revision: Revision(1), wall_ms: 0, kind }]
+    };
+
+    recent.push(queued(metadata));
+    let FoundEvents::Events(found) = recent.read(1) else { panic!("the event is retained") };
+    assert_eq!(*found.batch, queued(watched));
+}
+
+const MESSAGE_BYTES: usize = 4_096;
+
+fn publish(recent: &RecentEvents) {
+    let channel = Payload::new(b"c").expect("the channel is valid");
+    let body = Payload::new(&[7; MESSAGE_BYTES - 1]).expect("the message is valid");
+    let kind = EventKind::Published(Message { channel, body });
+    recent.push(vec![Event { revision: Revision(recent.next_revision()), wall_ms: 0, kind }]);
+}
+
+fn subscribe(recent: &RecentEvents) -> Cursor {
+    let mut cursor = recent.cursor_from_now();
+    cursor.add_interest(Interest::new(InterestKind::Channel, "c"));
+    cursor
+}
+
+fn assert_reads_whole_message(cursor: &mut Cursor) {
+    let FoundEvents::Events(found) = cursor.read() else { panic!("a message is unread") };
+    assert_eq!(trim::message_bytes(&found.batch[0].kind), MESSAGE_BYTES);
+}
+
+#[test]
+fn message_is_retained_only_until_slowest_subscriber_has_read_it() {
+    let recent = RecentEvents::new(0, 16_384);
+    let _idle_watcher = watch(&recent, 1, "quiet/");
+    let (mut fast, mut slow) = (subscribe(&recent), subscribe(&recent));
+
+    // The slow subscriber stays this many messages behind, and so never has read all.
+    let lag = 2 * ERASE_AFTER_BYTES / MESSAGE_BYTES;
+    for published in 1..=5 * lag {
+        publish(&recent);
+        assert_reads_whole_message(&mut fast);
+        if published > lag {
+            assert_reads_whole_message(&mut slow);
+        }
+    }
+
+    let buffer = lock(&recent.buffer);
+    let events = buffer.ring.iter().flat_map(|batch| batch.iter());
+    let retained_bytes: usize = events.map(|event| trim::message_bytes(&event.kind)).sum();
+    assert!(retained_bytes <= lag * MESSAGE_BYTES + ERASE_AFTER_BYTES, "{retained_bytes}");
 }
