@@ -17,6 +17,7 @@ mod queued_failures;
 mod quotas;
 mod record_gc;
 mod schedules;
+mod shared_payloads;
 mod workloads;
 
 use std::collections::VecDeque;

@@ -25,10 +25,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::arguments::is;
 use super::clients::registry::RegisteredClient;
+use super::output::Output;
 use super::parse::{Parser, RawCommand};
-use super::read_ahead::{
-    InputBuffer, READ_BYTES, UNAUTHENTICATED_BYTES_MAX, poll_read_ahead, read_ahead,
-};
+use super::read_ahead::{InputBuffer, UNAUTHENTICATED_BYTES_MAX, poll_read_ahead, read_ahead};
 use super::reply::{Reply, RespVersion};
 use super::session::{ListenerState, Session};
 use crate::net::disconnect::WatchedStream;
@@ -43,8 +42,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same at shutdown, when the client may be sending its next command.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Capacity of the reply buffer that a connection retains between batches.
-const RETAINED_REPLY_BYTES: usize = 64;
+/// Size of the buffer through which replies with long values are sent.
+const WRITE_BYTES: usize = 64 * 1024;
 /// Maximum number of commands per batch. Further commands stay in the input buffer.
 const BATCH_MAX: usize = 1_024;
 
@@ -146,7 +145,7 @@ async fn serve(
     let address = session.peer.address;
     let mut parser = Parser::default();
     let mut input = InputBuffer::default();
-    let mut out = Vec::new();
+    let mut out = Output::default();
     Box::pin(wait_for_clocks(session, stream, &mut input)).await;
     loop {
         // A stopping node closes the connection as soon as it is at rest, which means that closing
@@ -157,9 +156,7 @@ async fn serve(
             return Ending::Closing;
         }
 
-        // Do not let an idle connection retain the buffer of a large reply.
         out.clear();
-        out.shrink_to(RETAINED_REPLY_BYTES);
         // Until the client has authenticated, the node buffers only a little of its input.
         input.is_unauthenticated = session.must_authenticate();
 
@@ -228,7 +225,7 @@ async fn respond(
     session: &mut Session,
     stream: &mut WatchedStream,
     input: &mut InputBuffer,
-    out: &mut Vec<u8>,
+    out: &mut Output,
     ParsedBatch { requests, protocol_error }: ParsedBatch,
     mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> Option<Ending> {
@@ -307,7 +304,7 @@ fn until_set(flag: &AtomicBool) -> impl Future<Output = ()> {
 async fn execute_batch(
     session: &mut Session,
     requests: &mut smallvec::IntoIter<RawCommand, 1>,
-    out: &mut Vec<u8>,
+    out: &mut Output,
     reading: impl Future<Output = !>,
     end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> bool {
@@ -343,10 +340,10 @@ async fn shut_down(mut stream: WatchedStream, drain_timeout: Duration) {
 
 /// Sends an error to a client that is not served, and closes its connection.
 pub(super) async fn reject<S: AsyncWrite + Unpin>(mut stream: S, message: &str) {
-    let mut out = Vec::new();
+    let mut out = Output::default();
     Reply::error(message).write(RespVersion::Resp2, &mut out);
     let sending = async {
-        stream.write_all(&out).await?;
+        stream.write_all(out.text()).await?;
         stream.shutdown().await
     };
     let _ = timeout(Duration::from_secs(1), sending).await;
@@ -391,7 +388,7 @@ async fn next_batch<S: AsyncRead + Unpin>(
         input.waits_since = None;
 
         // Clients keep idle connections open for hours, so only a partial command has a deadline.
-        input.bytes.reserve(READ_BYTES);
+        input.prepare_read();
         let has_partial_command = parser.is_mid_command() || !input.bytes.is_empty();
         let bytes_read = if has_partial_command {
             let deadline =
@@ -406,9 +403,40 @@ async fn next_batch<S: AsyncRead + Unpin>(
     }
 }
 
-/// Writes the replies, and keeps reading while the write is blocked. A pipelining client may send
-/// all its commands before it reads a reply, and both sides would otherwise deadlock.
-async fn write<S: AsyncRead + AsyncWrite + Unpin>(
+/// Writes the replies.
+async fn write(
+    stream: &mut WatchedStream,
+    input: &mut InputBuffer,
+    out: &Output,
+) -> io::Result<()> {
+    match out.as_contiguous() {
+        Some(bytes) => write_bytes(stream, input, bytes).await,
+        None => Box::pin(write_parts(stream, input, out)).await,
+    }
+}
+
+/// Writes replies that have long values. Their parts are coalesced, because each write costs a
+/// system call and a packet.
+async fn write_parts(
+    stream: &mut WatchedStream,
+    input: &mut InputBuffer,
+    out: &Output,
+) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(WRITE_BYTES.min(out.len()));
+    for mut part in out.parts() {
+        while let Some(fitting) = part.split_off(..WRITE_BYTES - buffer.len()) {
+            buffer.extend_from_slice(fitting);
+            write_bytes(stream, input, &buffer).await?;
+            buffer.clear();
+        }
+        buffer.extend_from_slice(part);
+    }
+    write_bytes(stream, input, &buffer).await
+}
+
+/// Writes bytes, and keeps reading while the write is blocked. A pipelining client may send all its
+/// commands before it reads a reply, and both sides would otherwise deadlock.
+async fn write_bytes<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     input: &mut InputBuffer,
     mut out: &[u8],

@@ -47,6 +47,7 @@ mod error;
 mod glob;
 mod keys;
 mod orphans;
+mod output;
 mod parse;
 mod plans;
 mod read_ahead;

@@ -13,9 +13,11 @@ use tokio::time::Instant;
 use crate::net::disconnect::WatchedStream;
 
 /// Buffer size for one read.
-pub(super) const READ_BYTES: usize = 16 * 1024;
+const READ_BYTES: usize = 16 * 1024;
 /// Maximum input that is buffered while replies are pending. The rest stays in the socket.
 const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
+/// Largest allocation that an empty input buffer retains.
+const RETAINED_BYTES_MAX: usize = 128 * 1024;
 /// Limit on buffered input, and thus on command size, until the client has authenticated.
 pub(super) const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 
@@ -35,6 +37,16 @@ impl InputBuffer {
     /// Starts a batch, whose commands may already have waited behind the previous one.
     pub(super) fn start_batch(&mut self) {
         self.batch_waits_since = self.waits_since.take();
+    }
+
+    /// Makes room for one read. An empty buffer first gives up a large allocation, or each connection
+    /// of a pool would retain 2 MiB once it has stored a large value.
+    pub(super) fn prepare_read(&mut self) {
+        // `capacity` omits the part of the allocation that earlier commands have occupied.
+        if self.bytes.is_empty() && self.bytes.try_reclaim(RETAINED_BYTES_MAX + 1) {
+            self.bytes = BytesMut::new();
+        }
+        self.bytes.reserve(READ_BYTES);
     }
 
     /// Whether the node reads no further ahead.
@@ -98,4 +110,19 @@ pub(super) fn poll_read_ahead<S: AsyncRead + Unpin>(
     ready!(Pin::new(stream).poll_read(context, &mut read))?;
     input.bytes.extend_from_slice(read.filled());
     Poll::Ready(Ok(read.filled().len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_buffer_shrinks_after_large_command() {
+        let mut input = InputBuffer::default();
+        input.bytes.resize(1024 * 1024, 0);
+        drop(input.bytes.split_to(1024 * 1024).freeze());
+
+        input.prepare_read();
+        assert_eq!(input.bytes.capacity(), READ_BYTES);
+    }
 }

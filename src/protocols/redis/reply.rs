@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use super::output::Output;
+
 /// Maximum size of a reply that repeats or collects values: that of MGET, HMGET or EXEC. A request
 /// of 100 KB could otherwise name one value so often that its reply takes 256 MB.
 pub(super) const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -19,6 +21,8 @@ pub(super) enum Reply {
     Rejected(String),
     Integer(i64),
     Bulk(Bytes),
+    /// A bulk string in parts: the chunks of a large value.
+    Chunks(Vec<Bytes>),
     /// A formatted float. RESP2 sends it as a bulk string.
     Double(String),
     Nil,
@@ -83,6 +87,7 @@ impl Reply {
             Self::Status(text) => text.len(),
             Self::Error(text) | Self::Rejected(text) | Self::Double(text) => text.len(),
             Self::Bulk(bytes) => bytes.len(),
+            Self::Chunks(chunks) => chunks.iter().map(Bytes::len).sum(),
             Self::Integer(_) | Self::Nil | Self::NilArray => 0,
             Self::Array(items) | Self::Set(items) | Self::Push(items) => {
                 items.iter().map(Self::size_bytes).sum()
@@ -95,24 +100,21 @@ impl Reply {
     }
 
     /// Appends the encoded reply to `out`.
-    pub(super) fn write(&self, version: RespVersion, out: &mut Vec<u8>) {
+    pub(super) fn write(&self, version: RespVersion, out: &mut Output) {
         match self {
             Self::Status(text) => line(b'+', text.as_bytes(), out),
             Self::Error(text) | Self::Rejected(text) => line(b'-', text.as_bytes(), out),
             Self::Integer(number) => line(b':', number.to_string().as_bytes(), out),
-            Self::Bulk(bytes) => {
-                line(b'$', bytes.len().to_string().as_bytes(), out);
-                out.extend_from_slice(bytes);
-                out.extend_from_slice(b"\r\n");
-            }
+            Self::Bulk(bytes) => bulk_string(std::slice::from_ref(bytes), out),
+            Self::Chunks(chunks) => bulk_string(chunks, out),
             // RESP2 has no types for doubles, null, sets or pushes, and uses strings and arrays.
             Self::Double(text) if version == RespVersion::Resp3 => line(b',', text.as_bytes(), out),
             Self::Double(text) => Self::bulk(text.as_bytes()).write(version, out),
             Self::Nil | Self::NilArray if version == RespVersion::Resp3 => {
-                out.extend_from_slice(b"_\r\n");
+                out.text().extend_from_slice(b"_\r\n");
             }
-            Self::Nil => out.extend_from_slice(b"$-1\r\n"),
-            Self::NilArray => out.extend_from_slice(b"*-1\r\n"),
+            Self::Nil => out.text().extend_from_slice(b"$-1\r\n"),
+            Self::NilArray => out.text().extend_from_slice(b"*-1\r\n"),
             Self::Array(items) | Self::Set(items) | Self::Push(items) => {
                 let kind = match self {
                     Self::Set(_) if version == RespVersion::Resp3 => b'~',
@@ -136,7 +138,7 @@ impl Reply {
                 line(kind, length.to_string().as_bytes(), out);
                 for (key, value) in pairs {
                     if is_nested {
-                        out.extend_from_slice(b"*2\r\n");
+                        out.text().extend_from_slice(b"*2\r\n");
                     }
                     key.write(version, out);
                     value.write(version, out);
@@ -156,9 +158,19 @@ pub(super) fn check_size(bytes: usize) -> Result<(), Reply> {
     Ok(())
 }
 
+fn bulk_string(parts: &[Bytes], out: &mut Output) {
+    let length: usize = parts.iter().map(Bytes::len).sum();
+    line(b'$', length.to_string().as_bytes(), out);
+    for part in parts {
+        out.push_value(part);
+    }
+    out.text().extend_from_slice(b"\r\n");
+}
+
 /// Appends one protocol line. CR and LF in `text` become spaces, since they would otherwise allow a
 /// client to inject a reply.
-fn line(kind: u8, text: &[u8], out: &mut Vec<u8>) {
+fn line(kind: u8, text: &[u8], out: &mut Output) {
+    let out = out.text();
     out.push(kind);
     out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
     out.extend_from_slice(b"\r\n");
@@ -169,9 +181,9 @@ mod tests {
     use super::*;
 
     fn written(reply: &Reply, version: RespVersion) -> String {
-        let mut out = Vec::new();
+        let mut out = Output::default();
         reply.write(version, &mut out);
-        String::from_utf8(out).expect("the text is UTF-8")
+        String::from_utf8(out.parts().concat()).expect("the text is UTF-8")
     }
 
     #[test]

@@ -23,6 +23,7 @@ use super::clients::peer_queries::query_handler;
 use super::clients::pop_queues::PopQueues;
 use super::clients::registry::{ClientInfo, ClientRegistry, RegisteredClient, RegistrationGuard};
 use super::clients::subscribe::{SubscriberCounts, Subscription};
+use super::output::Output;
 use super::parse::RawCommand;
 use super::plans::commands::{Context, LeaseIds};
 use super::reply::{Reply, RespVersion};
@@ -337,7 +338,7 @@ impl Session {
 
     /// Waits for messages on the client's subscriptions and appends them to `out`. Never returns if
     /// there is no subscription. An error gives the reason why the subscription ended.
-    pub(super) async fn messages(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
+    pub(super) async fn messages(&mut self, out: &mut Output) -> Result<(), &'static str> {
         match &mut self.subscription {
             Some(subscription) => subscription.next(self.info.version, out).await,
             None => std::future::pending().await,

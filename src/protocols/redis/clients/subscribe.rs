@@ -26,10 +26,11 @@ use crate::net::names;
 use crate::redis::arguments::{is, wrong_arity};
 use crate::redis::error;
 use crate::redis::glob::{is_match, match_within};
+use crate::redis::output::{Output, share};
 use crate::redis::reply::{Reply, RespVersion};
 
-/// Maximum size of a message plus its channel name. Each node buffers thousands of recent messages
-/// for its subscribers.
+/// Maximum size of a message plus its channel name. A node buffers thousands of messages for a
+/// subscriber that lags.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum number of channels and patterns per client.
 const TOPICS_MAX: usize = 1_000;
@@ -150,8 +151,7 @@ impl Subscription {
         // their function is reused. It returns `None` if the caller may see all keys.
         let visible =
             service.visible_freeze_prefixes(caller, KEYS).unwrap_or_else(|| vec![KEYS.to_owned()]);
-        // The cursor selects no events until a topic is added.
-        let cursor = service.recent().cursor(service.recent().next_revision(), []);
+        let cursor = service.recent().cursor_from_now();
 
         // This completes when the subscription must end, for example because the node is stopping.
         let end = {
@@ -210,7 +210,7 @@ impl Subscription {
     pub(crate) async fn next(
         &mut self,
         version: RespVersion,
-        out: &mut Vec<u8>,
+        out: &mut Output,
     ) -> Result<(), &'static str> {
         loop {
             // `end` completes when this node may miss messages. It is checked first, because a
@@ -245,11 +245,11 @@ impl Subscription {
     }
 
     /// Appends the messages that an event causes for this subscriber.
-    fn send(&self, event: &Event, version: RespVersion, out: &mut Vec<u8>) {
+    fn send(&self, event: &Event, version: RespVersion, out: &mut Output) {
         match &event.kind {
             EventKind::Published(message) => {
                 let channel = message.channel.as_bytes();
-                self.send_message(channel, message.body.as_bytes(), version, out);
+                self.send_message(channel, || share(&message.body, 0), version, out);
             }
             // A key name may be secret, so notify only callers that are permitted to see the lock.
             EventKind::Ended { ended, .. } if self.caller.sees(&ended.name) => {
@@ -257,15 +257,22 @@ impl Subscription {
 
                 // The key's channel gets the event's name, and the event's channel gets the key.
                 let key_channel = [format!("__keyspace@{database}__:").as_bytes(), &key].concat();
-                self.send_message(&key_channel, event_name.as_bytes(), version, out);
+                self.send_message(&key_channel, || event_name.into(), version, out);
                 let event_channel = format!("__keyevent@{database}__:{event_name}");
-                self.send_message(event_channel.as_bytes(), &key, version, out);
+                self.send_message(event_channel.as_bytes(), || key.clone().into(), version, out);
             }
             _ => {}
         }
     }
 
-    fn send_message(&self, channel: &[u8], text: &[u8], version: RespVersion, out: &mut Vec<u8>) {
+    /// Appends a message once for each matching topic. `text` is called only for a match.
+    fn send_message(
+        &self,
+        channel: &[u8],
+        text: impl Fn() -> Bytes,
+        version: RespVersion,
+        out: &mut Output,
+    ) {
         for topic in self.topics.iter().filter(|topic| topic.matches_channel(channel)) {
             let mut parts = match topic {
                 Topic::Channel(_) => vec![Reply::bulk(b"message")],
@@ -273,7 +280,7 @@ impl Subscription {
                     vec![Reply::bulk(b"pmessage"), Reply::Bulk(pattern.clone())]
                 }
             };
-            parts.extend([Reply::bulk(channel), Reply::bulk(text)]);
+            parts.extend([Reply::bulk(channel), Reply::Bulk(text())]);
             Reply::Push(parts).write(version, out);
         }
     }

@@ -35,6 +35,7 @@ use crate::redis::error;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::ReadOp;
 use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
+use crate::redis::output::Output;
 use crate::redis::parse::RawCommand;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
@@ -168,7 +169,7 @@ impl Session {
     pub(crate) async fn execute(
         &mut self,
         requests: &mut smallvec::IntoIter<RawCommand, 1>,
-        out: &mut Vec<u8>,
+        out: &mut Output,
     ) {
         self.started = self.shared.clock.time();
         let shared = Arc::clone(&self.shared);
@@ -254,7 +255,7 @@ impl Session {
     }
 
     /// Appends a reply and records it in the metrics.
-    fn send(&self, reply: &Reply, out: &mut Vec<u8>) {
+    fn send(&self, reply: &Reply, out: &mut Output) {
         if self.withholds(reply) {
             return;
         }
@@ -275,7 +276,7 @@ impl Session {
     }
 
     /// Whether the pending replies must be sent before the next command starts.
-    fn must_send(&self, out: &[u8]) -> bool {
+    fn must_send(&self, out: &Output) -> bool {
         out.len() > SEND_AFTER_BYTES
             || (!out.is_empty() && self.shared.clock.time() >= self.started + SEND_AFTER)
     }
@@ -419,7 +420,7 @@ impl Session {
     }
 
     /// Sends the pending batch and appends its replies.
-    async fn flush(&self, batch: &mut Batch<'_>, out: &mut Vec<u8>) {
+    async fn flush(&self, batch: &mut Batch<'_>, out: &mut Output) {
         // A batch that fails at once, as after a disconnect, does not end the connection's turn.
         self.client.turn().count_commands(batch.share.commands());
         let Batch { writes, reads, share: _share_guard, .. } = batch.take();
@@ -431,7 +432,7 @@ impl Session {
         }
     }
 
-    async fn flush_writes(&self, mut writes: OneOrMany<PendingWrite>, out: &mut Vec<u8>) {
+    async fn flush_writes(&self, mut writes: OneOrMany<PendingWrite>, out: &mut Output) {
         let mut txns = OneOrMany::with_capacity(writes.len());
         for write in &mut writes {
             write.move_into(&mut txns);
@@ -491,7 +492,7 @@ impl Session {
     }
 
     /// Serves a batch of read commands from one read of all their keys, and appends the replies.
-    async fn flush_reads(&self, reads: Vec<(Vec<LockName>, ReadOp)>, out: &mut Vec<u8>) {
+    async fn flush_reads(&self, reads: Vec<(Vec<LockName>, ReadOp)>, out: &mut Output) {
         let names = reads.iter().flat_map(|(names, _)| names).cloned().collect();
         let snapshot = match self.read_keys(names).await {
             Ok(snapshot) => snapshot,

@@ -28,6 +28,7 @@ use crate::redis::keys::txn_ops::{delete, txn_op};
 use crate::redis::keys::value::{LARGE_VALUE, VALUE_BYTES_MAX, raw, too_long};
 use crate::redis::keys::write_reply::wants_free_key;
 use crate::redis::orphans;
+use crate::redis::output::share;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
 use crate::redis::reply::{CommandResult, Reply};
@@ -275,16 +276,16 @@ async fn try_read_value(session: &Session, key: &LockName) -> Result<Option<Repl
 
     // A chunk that is missing, or has the id of another value, leaves the result too short.
     let id = value_ref.id.to_string();
-    let mut value = Vec::with_capacity(value_ref.length.min(LARGE_VALUE_BYTES_MAX));
+    let mut value = Vec::with_capacity(chunk_names.len());
     for name in &chunk_names {
         if let Some(KeyView::Held { payload, .. }) = chunks.get(name)
-            && let Some(chunk) = payload.as_bytes().strip_prefix(id.as_bytes())
+            && payload.as_bytes().starts_with(id.as_bytes())
         {
-            value.extend_from_slice(chunk);
+            value.push(share(payload, id.len()));
         }
     }
-    if value.len() != value_ref.length {
+    if value.iter().map(Bytes::len).sum::<usize>() != value_ref.length {
         return Ok(None);
     }
-    Ok(Some(Reply::Bulk(value.into())))
+    Ok(Some(Reply::Chunks(value)))
 }

@@ -7,6 +7,7 @@ use oarlock_core::time::LeaseTime;
 use super::overlay::KeyState;
 use super::value::{Structure, encoding, string, text, type_of, wrong_type};
 use super::write_reply::holder;
+use crate::redis::output::share;
 use crate::redis::reply::{CommandResult, Reply, check_size};
 
 /// A read-only Redis command, such as GET or TTL, that is evaluated on the state of its keys.
@@ -112,12 +113,12 @@ fn token_reply(token: Token) -> Reply {
 }
 
 pub(crate) fn get(key: &KeyState<'_>) -> CommandResult {
-    Ok(text_of(key)?.map_or(Reply::Nil, |text| Reply::Bulk(text.into())))
+    Ok(text_of(key)?.map_or(Reply::Nil, Reply::Bulk))
 }
 
 /// Builds the reply to MGET.
 fn get_many(keys: &[KeyState<'_>]) -> CommandResult {
-    // A request can name one key thousands of times, so the size is checked before copying.
+    // A request can name one key thousands of times, so the size is checked first.
     check_size(keys.iter().map(string_length).sum())?;
 
     let mut values = Vec::with_capacity(keys.len());
@@ -142,13 +143,14 @@ fn string_length(key: &KeyState<'_>) -> usize {
 
 /// Returns the string value of a key. For a lock that is held through another protocol, the value
 /// is a description of its holder.
-fn text_of(key: &KeyState<'_>) -> Result<Option<Vec<u8>>, Reply> {
+fn text_of(key: &KeyState<'_>) -> Result<Option<Bytes>, Reply> {
     Ok(match key {
         KeyState::Free => None,
-        KeyState::Held { payload, .. } => Some(string(payload)?.to_vec()),
-        KeyState::Other(contention) => {
-            Some(format!("oarlock: {}", holder(contention)).into_bytes())
+        KeyState::Held { payload, .. } => {
+            let text_start = payload.as_bytes().len() - string(payload)?.len();
+            Some(share(payload, text_start))
         }
+        KeyState::Other(contention) => Some(format!("oarlock: {}", holder(contention)).into()),
     })
 }
 

@@ -91,6 +91,7 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, budget: &Budget) -> mlua::Result<V
         Reply::Error(text) | Reply::Rejected(text) => table_with_field(lua, "err", &text, budget),
         Reply::Integer(number) => Ok(Value::Integer(number)),
         Reply::Bulk(text) => string(lua, &text, budget),
+        Reply::Chunks(chunks) => string(lua, &chunks.concat(), budget),
         Reply::Double(text) => string(lua, text.as_bytes(), budget),
         // A Lua list cannot contain nil.
         Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),

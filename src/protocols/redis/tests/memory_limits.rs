@@ -1,10 +1,12 @@
 //! Tests of the limits on the memory that one connection can make a node use.
 
 use bytes::Bytes;
+use oarlock_service::gateway::kv::OneOrMany;
 
 use super::large_values::{command, value};
 use super::*;
 use crate::redis::dispatch::transaction;
+use crate::redis::output::Output;
 use crate::redis::reply::Reply;
 use crate::redis::session::{ListenerState, Session, Transaction};
 
@@ -61,6 +63,62 @@ async fn pipeline_waits_until_client_reads_large_replies() {
 
     let end = ":1\r\n-ERR Protocol error: expected '$', got ':'\r\n";
     client.assert_receives(&(large_reply().repeat(5) + end), "the rest").await;
+}
+
+/// Executes inline commands, and returns their replies as the connection holds them.
+async fn unsent_replies(session: &mut Session, commands: &[&'static str]) -> Output {
+    let parse = |command: &&'static str| command.split(' ').map(Bytes::from).collect();
+    let requests: OneOrMany<_> = commands.iter().map(parse).collect();
+    let mut out = Output::default();
+    session.execute(&mut requests.into_iter(), &mut out).await;
+    out
+}
+
+/// Asserts that two connections hold more than `bytes_min` of replies, but no copies of the values.
+fn assert_values_are_shared(one: &Output, other: &Output, bytes_min: usize) {
+    assert!(one.len() > bytes_min && one.len() == other.len(), "{} bytes", one.len());
+    let pairs = one.parts().into_iter().zip(other.parts());
+    let copies = pairs.filter(|(left, right)| !std::ptr::eq(*left, *right));
+    let copied_bytes: usize = copies.map(|(part, _)| part.len()).sum();
+    assert!(copied_bytes < 100, "{copied_bytes} bytes are copied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsent_replies_share_stored_values() {
+    let node = node();
+    let mut client = node.connect();
+    assert_eq!(client.call(&["set", "large", &value(1_000_000)]).await, "+OK");
+    assert_eq!(client.call(&["set", "k", &value(16_000)]).await, "+OK");
+
+    let listener = Arc::new(ListenerState::new(node.service));
+    let mut session = Session::new(listener, peer()).await;
+    for (commands, bytes_min) in [
+        (&["get large", "get large"][..], 2_000_000),
+        (&["mget k k k"], 48_000),
+        (&["multi", "get k", "get k", "exec"], 32_000),
+    ] {
+        let one = unsent_replies(&mut session, commands).await;
+        let other = unsent_replies(&mut session, commands).await;
+        assert_values_are_shared(&one, &other, bytes_min);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscribers_share_unsent_message() {
+    let node = node();
+    let listener = Arc::new(ListenerState::new(Arc::clone(&node.service)));
+    let mut subscribers = Vec::new();
+    for _ in 0..2 {
+        let mut session = Session::new(Arc::clone(&listener), peer()).await;
+        unsent_replies(&mut session, &["subscribe c"]).await;
+        subscribers.push((session, Output::default()));
+    }
+
+    node.connect().call(&["publish", "c", &value(4_000)]).await;
+    for (session, out) in &mut subscribers {
+        session.messages(out).await.expect("the message arrives");
+    }
+    assert_values_are_shared(&subscribers[0].1, &subscribers[1].1, 4_000);
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,7 @@ use crate::redis::dispatch::program::{self, Attempt, Interruption, ProgramKind};
 use crate::redis::keys::txn_ops::{expire, txn_op};
 use crate::redis::keys::value::{payload, text};
 use crate::redis::keys::write_reply::WriteReply;
+use crate::redis::output::Output;
 use crate::redis::reply::{CommandResult, Reply, RespVersion};
 use crate::redis::script::Limits;
 use crate::redis::session::{ListenerState, Session};
@@ -133,9 +134,9 @@ async fn eval_untimed(node: &Node, words: &[String]) -> String {
 
     let (Ok(reply) | Err(reply)) =
         program::run(&session, ProgramKind::Script, names, Ok(()), run).await;
-    let mut encoded = Vec::new();
+    let mut encoded = Output::default();
     reply.write(RespVersion::Resp2, &mut encoded);
-    String::from_utf8_lossy(&encoded).trim_end().to_owned()
+    String::from_utf8_lossy(&encoded.parts().concat()).trim_end().to_owned()
 }
 
 /// Runs a closure in place of a script that declares the key `k`.

@@ -55,6 +55,10 @@ const UNPARKED_CONFLICTS_MAX: usize = 8;
 /// Maximum number of keys that one `compute` reads, including those that turn out to be unused.
 pub const KEYS_READ_MAX: usize = 1_536;
 
+/// A response shares the payloads of at least this size with the state machine, instead of holding
+/// copies. Its memory then depends on the number of its keys, and not on the size of their values.
+pub const SHARED_PAYLOAD_BYTES_MIN: usize = 512;
+
 const CHANGED_EACH_TIME: &str = "every attempt conflicted with changes by other clients";
 
 /// A list that stores a single item without allocating.
@@ -241,7 +245,25 @@ impl Service {
         names: BTreeSet<LockName>,
     ) -> Result<KeySnapshot, ServiceError> {
         let response = self.send(context, typed::keys(names.iter().cloned().collect())).await?;
-        Ok(as_snapshot(names, response, ReadFreshness::Current))
+        let mut snapshot = as_snapshot(names, response, ReadFreshness::Current);
+        self.share_local_payloads(&mut snapshot);
+        Ok(snapshot)
+    }
+
+    /// Replaces long payloads with the equal ones of the local state. On a follower, each reader
+    /// would otherwise hold its own copy from the leader until its client has received the response.
+    fn share_local_payloads(&self, snapshot: &mut KeySnapshot) {
+        for (name, view) in &mut snapshot.views {
+            if let KeyView::Held { payload, .. } = view
+                && payload.as_bytes().len() >= SHARED_PAYLOAD_BYTES_MIN
+                && let KeyView::Held { payload: local, .. } = self.local_key(name)
+                // On the leader, the payload is shared already, which saves comparing its bytes.
+                && !std::ptr::eq(local.as_bytes(), payload.as_bytes())
+                && local == *payload
+            {
+                *payload = local;
+            }
+        }
     }
 
     /// Runs a read-modify-write closure on these keys, and reruns it until its writes commit
