@@ -13,7 +13,7 @@ use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::query::Parameters;
-use crate::http::wire::{name, problems, translate};
+use crate::http::wire::{grant_list, name, problems, translate};
 use crate::net::http::{json_response, rfc3339};
 
 /// The notes state the limits of the history, because older grants may be missing.
@@ -74,24 +74,21 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
 
     let query = typed::history(lock.clone(), before, limit);
     let (response, staleness_ms) = request.app.read(query, parameters.stale()?).await?;
-    let page = &response.body;
+    let mut page = response.body;
 
     // The holder filter applies after paging, so a page can be short although more pages follow.
-    let mut grants = Vec::new();
-    for grant in &page.grants {
-        if holder.as_ref().is_none_or(|holder| holder_fields::belongs_to(&grant.metadata, holder)) {
-            grants.push(translate::past_grant(grant));
-        }
+    if let Some(holder) = &holder {
+        page.grants.retain(|grant| holder_fields::belongs_to(&grant.metadata, holder));
     }
 
     let archives_runs = request.app.service.is_at_level(LEVEL_OF_ARCHIVED_RUNS);
     let body = wire::History {
         lock: lock.to_string(),
-        grants,
+        grants: Vec::new(),
         next: page.next.map(|token| token.0),
         note: if archives_runs { NOTE } else { NOTE_BELOW_LEVEL_9 }.to_owned(),
     };
-    Ok(json_response(&wire::Aged { body, staleness_ms }))
+    Ok(grant_list::response(&wire::Aged { body, staleness_ms }, page.grants))
 }
 
 /// `GET /v1/history` looks up a grant by its fencing token. With `prefix` or `lock`, it lists
@@ -149,17 +146,15 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
         }
         HistoryScope::Lock(_) => Vec::new(),
     };
-    let (page, age) = app.service.recent_grants(app.caller(), scope, after).await?;
+    let (mut page, age) = app.service.recent_grants(app.caller(), scope, after).await?;
 
     // The history stores freezes, and the locks that they exempt (exceptions), as grants of
     // reserved lock names. `frozen` is `None` for any other name.
     let mut body = wire::RecentGrants::default();
     let mut exceptions = Vec::new();
-    for grant in &page.grants {
-        let wire_grant = translate::past_grant(grant);
-        if grant.name.frozen().is_none() {
-            body.grants.push(wire_grant);
-        } else if grant.is_exception() {
+    for grant in page.grants.extract_if(.., |grant| grant.name.frozen().is_some()) {
+        let wire_grant = translate::past_grant(&grant);
+        if grant.is_exception() {
             exceptions.push(wire_grant);
         } else {
             body.freezes.push(wire_grant);
@@ -176,5 +171,6 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
     body.more = page.has_more;
     body.next = page.next;
     body.only = visible_prefixes;
-    Ok(json_response(&wire::Aged { body, staleness_ms: Some(translate::staleness(age)) }))
+    let staleness_ms = Some(translate::staleness(age));
+    Ok(grant_list::response(&wire::Aged { body, staleness_ms }, page.grants))
 }

@@ -1,6 +1,9 @@
 //! Permits, lock-delay, values and history over HTTP.
 
-use serde_json::json;
+use axum::body::Body;
+use axum::http::Request;
+use futures_util::TryStreamExt as _;
+use serde_json::{Value, json};
 
 use super::Node;
 
@@ -163,7 +166,7 @@ async fn recent_grants_are_listed_by_prefix_and_incrementally() {
     node.post("/v1/freezes/lift", &lift).await.ok();
 
     let found = node.get("/v1/history?prefix=a/").await.ok();
-    let tokens = |found: &serde_json::Value| {
+    let tokens = |found: &Value| {
         let grants = found["grants"].as_array().expect("`grants` is an array").iter();
         grants.map(|grant| grant["token"].clone()).collect::<Vec<_>>()
     };
@@ -174,5 +177,29 @@ async fn recent_grants_are_listed_by_prefix_and_incrementally() {
     assert_eq!(tokens(&node.get("/v1/history?lock=a").await.ok()), [json!(null); 0]);
     for wrong in ["lock=a&prefix=a", "prefix=a&token=1", "prefix=a&consistency=linearizable"] {
         node.get(&format!("/v1/history?{wrong}")).await.expect_error(400, "bad-request");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_history_is_encoded_in_small_parts() {
+    let node = Node::new();
+    let metadata = json!({"grants": "x".repeat(4_000)});
+    let acquire = json!({"owner": "me", "ttl_ms": 5000, "mode": "shared", "metadata": metadata});
+    for _ in 0..100 {
+        let lease = node.post("/v1/locks/a", &acquire.to_string()).await.ok();
+        let lease_id = lease["lease_id"].as_str().expect("`lease_id` is a string");
+        node.delete(&format!("/v1/leases/{lease_id}")).await.ok();
+    }
+
+    for path in ["/v1/history/a?limit=100", "/v1/history?prefix=a"] {
+        let request = Request::get(path).body(Body::empty()).expect("the request is valid");
+        let body = node.api.handle(request).await.into_body().into_data_stream();
+        let parts: Vec<_> = body.try_collect().await.expect("the body arrives");
+        assert!(parts.iter().all(|part| part.len() < 70_000), "{path}");
+
+        let history: Value = serde_json::from_slice(&parts.concat()).expect("the body is JSON");
+        let grants = history["grants"].as_array().expect("`grants` is a list");
+        assert_eq!(grants.len(), 100, "{path}");
+        assert!(grants.iter().all(|grant| grant["metadata"] == metadata), "{path}");
     }
 }

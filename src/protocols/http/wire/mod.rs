@@ -4,6 +4,7 @@
 pub(super) mod body;
 pub(super) mod contention;
 pub(super) mod error;
+pub(super) mod grant_list;
 pub(super) mod json_response;
 pub(super) mod name;
 pub(super) mod numbers;
