@@ -28,8 +28,8 @@ use super::{RaftReplicator, ticks_every};
 
 /// The interval of a small state, in bytes of entries.
 ///
-/// With the constants below, a log stays under five intervals. `doctor` and the alert
-/// `OarlockNoSnapshot` report a larger one, and have their own copies of these figures.
+/// With the constants below, a log stays under five intervals unless snapshots fall behind. `doctor`
+/// and the alert `OarlockNoSnapshot` report a larger one, and have their own copies of these figures.
 const INTERVAL_BYTES_MIN: u64 = 64 * 1024 * 1024;
 /// The interval of a large state, as a multiple of its snapshot.
 const INTERVAL_PER_SNAPSHOT_BYTE: u64 = 2;
@@ -51,6 +51,7 @@ impl RaftReplicator {
     pub(super) async fn bound_log_size(&self) {
         let mut ticks = ticks_every(self.heartbeat_interval);
         let mut purged_after = None;
+        let mut overdue_guard = None;
         loop {
             ticks.tick().await;
             // The state store also writes snapshots, for its compactions. Raft does not know those,
@@ -70,6 +71,13 @@ impl RaftReplicator {
             let new_bytes = self.log.bytes_in(snapshot_id.next_index()..applied_id.next_index());
             if new_bytes > interval_bytes || file.is_some_and(|file| file.is_damaged()) {
                 let _ = self.raft.trigger().snapshot().await;
+            }
+
+            // The flusher leaves the CPU and the disk to clients, who could then outrun it.
+            if new_bytes > interval_bytes + interval_bytes / 2 {
+                overdue_guard.get_or_insert_with(|| self.machine.await_snapshot());
+            } else {
+                overdue_guard = None;
             }
 
             if let Some(snapshot_id) = snapshot_id

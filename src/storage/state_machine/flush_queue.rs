@@ -33,7 +33,7 @@ const BATCHES_WAITING_MAX: usize = 4;
 
 /// While the queued rows have this many encoded bytes, further rows are collected only for a
 /// snapshot. A queued row keeps its payload in memory after the state has replaced it.
-const QUEUED_BYTES_MAX: usize = 64 * 1024 * 1024;
+const QUEUED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Lease time between two hash points. Members must agree on it to compare their states under load.
 /// A shorter period would make a busy flusher write more rows that are about to change again.
@@ -125,9 +125,9 @@ pub(crate) struct MachineState {
     replies: Vec<SnapshotReply>,
     /// The applied position at the last idle check.
     applied_at_idle_check: Option<LogId>,
-    /// Number of backups that wait for a snapshot. The flusher is not throttled while there are
+    /// Number of tasks that urgently need a snapshot. The flusher is not throttled while there are
     /// any.
-    pub(crate) backups_waiting: usize,
+    pub(crate) snapshot_waiters: usize,
     phase: Phase,
 }
 
@@ -164,7 +164,7 @@ impl MachineState {
             is_changed: false,
             replies: Vec::new(),
             applied_at_idle_check: None,
-            backups_waiting: 0,
+            snapshot_waiters: 0,
             phase: Phase::Running,
         }
     }
@@ -359,11 +359,11 @@ impl MachineState {
         !self.replies.is_empty()
     }
 
-    /// Returns whether the flusher must not be throttled: it is stopping, a backup is waiting, or a
-    /// store must be created.
+    /// Returns whether the flusher must not be throttled: it is stopping, a snapshot is urgent, or
+    /// a store must be created.
     pub(crate) fn is_urgent(&self) -> bool {
         self.is_stopping()
-            || self.backups_waiting > 0
+            || self.snapshot_waiters > 0
             || matches!(self.store, StoreStatus::Missing(_))
     }
 

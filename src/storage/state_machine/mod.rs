@@ -371,10 +371,10 @@ impl MachineHandle {
         read(&state.machine, &state.position)
     }
 
-    /// Signals that a backup is waiting for the next snapshot. The flusher is not throttled until
-    /// the guard is dropped.
+    /// Signals that a backup or an overgrown log is waiting for the next snapshot. The flusher is
+    /// not throttled until the guard is dropped.
     pub fn await_snapshot(&self) -> SnapshotWaitGuard {
-        self.shared.lock().backups_waiting += 1;
+        self.shared.lock().snapshot_waiters += 1;
         self.shared.state.notify();
         SnapshotWaitGuard(Arc::clone(&self.shared))
     }
@@ -454,7 +454,7 @@ pub struct SnapshotWaitGuard(Arc<SharedMachine>);
 
 impl Drop for SnapshotWaitGuard {
     fn drop(&mut self) {
-        self.0.lock().backups_waiting -= 1;
+        self.0.lock().snapshot_waiters -= 1;
     }
 }
 

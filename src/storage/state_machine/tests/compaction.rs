@@ -226,5 +226,5 @@ fn stuck_flusher_retains_bounded_bytes_of_replaced_payloads() {
         apply_to(&mut state, &entry).expect("the entry is applied");
         state.on_applied();
     }
-    assert_eq!(std::iter::from_fn(|| state.next(false)).count(), 16);
+    assert_eq!(std::iter::from_fn(|| state.next(false)).count(), 8);
 }
