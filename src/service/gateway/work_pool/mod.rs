@@ -3,10 +3,11 @@
 //! The runtime's threads serve peers as well as clients. If they ran Lua scripts without a limit on
 //! their sum, 100 runaway scripts of 10 ms each would delay every heartbeat by a second, and the
 //! leader would lose its role. All work whose cost the client controls therefore goes through the
-//! node's [`WorkPool`], in one of three ways:
+//! node's [`WorkPool`], in one of these ways:
 //!
 //! ```text
-//!  run, run_in_steps  on a pool thread              long scripts, compression, pattern matching
+//!  run, run_in_steps  on a pool thread              long scripts, pattern matching
+//!  run_step           the same, between I/O         compression
 //!  run_short          inline, within a budget       the first attempt of a script
 //!  search_chunk       inline, one chunk at a time   scans that lock the state machine
 //! ```
@@ -220,6 +221,16 @@ impl Work<'_> {
         step: impl FnMut() -> ControlFlow<T> + Send + 'static,
     ) -> Result<T, ServiceError> {
         self.submit(JobLength::Long, step).await
+    }
+
+    /// Runs one step of a job that waits for its client between steps. A full queue does not reject
+    /// the step, because the client may already have a part of its response. A request has only one
+    /// step queued at a time, so the limits on connections bound their number.
+    pub async fn run_step<T: Send + 'static>(
+        &self,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        self.submit(JobLength::Step, single_step(step)).await
     }
 
     /// Runs a job that normally takes less than a millisecond, and for which a change of threads

@@ -73,6 +73,16 @@ async fn full_queue_rejects_only_its_tenant() {
     assert!(join_all(jobs).await.iter().all(Result::is_ok));
 }
 
+#[tokio::test]
+async fn full_queue_accepts_step() {
+    let pool = pool();
+    let work = pool.start_over_quota(&Caller::default(), None);
+    let (release, _running) = occupy(&work);
+    let steps: Vec<_> = (0..=QUEUED_JOBS_MAX).map(|_| queued(work.run_step(|| ()))).collect();
+    drop(release);
+    assert!(join_all(steps).await.iter().all(Result::is_ok));
+}
+
 #[tokio::test(start_paused = true)]
 async fn short_job_leaves_runtime_thread_until_budget_is_repaid() {
     let (pool, noisy) = (pool(), caller("noisy"));

@@ -28,6 +28,8 @@ pub(super) type Job = Box<dyn FnMut() -> ControlFlow<()> + Send>;
 pub(super) enum JobLength {
     Short,
     Long,
+    /// A step of a long job, which is queued even if the queue is full.
+    Step,
 }
 
 pub(super) struct PoolThreads(Mutex<PoolState>);
@@ -96,9 +98,9 @@ impl PoolThreads {
         let queue = state.queue_of(tenant);
         let jobs = match length {
             JobLength::Short => &mut queue.short,
-            JobLength::Long => &mut queue.long,
+            JobLength::Long | JobLength::Step => &mut queue.long,
         };
-        if jobs.len() >= QUEUED_JOBS_MAX {
+        if jobs.len() >= QUEUED_JOBS_MAX && !matches!(length, JobLength::Step) {
             drop(state);
             // An anonymous connection has no identity to warn the operator about.
             if matches!(tenant.id, TenantId::Identity(_)) {
