@@ -9,6 +9,7 @@
 //! | with a reset, or after [`HALF_CLOSE_WINDOW`] without data | cancelled |
 //! | after a request that may have waited during a process pause, so the timing is unknown | cancelled |
 //! | right after other data, while a request has waited for [`HALF_CLOSE_WAIT_MAX`] | cancelled |
+//! | behind a body that the node has left unread for [`HALF_CLOSE_WINDOW`], so the timing is unknown | cancelled |
 //! | right after the request | served |
 //! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
 //!

@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use oarlock_core::timing::CONNECTION_IDLE_TIMEOUT;
+use oarlock_core::timing::{CONNECTION_IDLE_TIMEOUT, HALF_CLOSE_WINDOW};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -51,6 +51,8 @@ pub(crate) struct TimeoutStream {
     read_ahead: Vec<u8>,
     /// Since when a request has run without needing more input from the socket.
     waits_since: Option<Instant>,
+    /// The latest [`Client::phase`] in which `read_ahead` was full, and when it first was.
+    backlog_since: Option<(u64, Instant)>,
     /// Whether a request can start while others are running.
     is_multiplexed: bool,
 }
@@ -68,6 +70,7 @@ impl TimeoutStream {
             write_timeout: WriteTimeoutMode::default(),
             read_ahead: Vec::new(),
             waits_since: None,
+            backlog_since: None,
             is_multiplexed: false,
         }
     }
@@ -177,10 +180,29 @@ impl TimeoutStream {
                 // response. If a request has been pending for `HALF_CLOSE_WAIT_MAX` (measured from
                 // `waits_since`), the client has given up instead, so cancel its requests.
                 self.client().cancel_after_long_wait(self.waits_since);
+                self.cancel_after_backlog();
             }
         }
 
+        if self.read_ahead.len() >= READ_AHEAD_BYTES_MAX {
+            let phase = self.client().phase();
+            self.backlog_since.take_if(|(backlog_phase, _)| *backlog_phase != phase);
+            self.backlog_since.get_or_insert_with(|| (phase, Instant::now()));
+        }
+
         if self.client().is_abandoned() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Treats the EOF that has just been read as a disconnect, if the current request has left input
+    /// in the socket for long. The EOF then follows the end of the body at once, even if the client
+    /// gave up long after it had sent that body.
+    fn cancel_after_backlog(&self) {
+        if let Some((phase, since)) = self.backlog_since
+            && phase == self.client().phase()
+            && Instant::now() >= since + HALF_CLOSE_WINDOW
+        {
+            self.client().cancel();
+        }
     }
 }
 
@@ -262,6 +284,7 @@ impl AsyncWrite for TimeoutStream {
 
 #[cfg(test)]
 mod tests {
+    use oarlock_service::access::caller::Caller;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
     use tokio::time::advance;
 
@@ -329,6 +352,27 @@ mod tests {
         server.take_read_ahead(&mut read_ahead);
         let bounds = READ_AHEAD_BYTES_MAX..READ_AHEAD_BYTES_MAX + READ_BYTES;
         assert!(bounds.contains(&(read_ahead.len() - 1)), "{} bytes", read_ahead.len());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_behind_unread_body_is_disconnect_after_half_close_window() {
+        for (unread_for, is_disconnect) in [(Duration::ZERO, false), (HALF_CLOSE_WINDOW, true)] {
+            let (mut client, server) = duplex(1 << 20);
+            let mut body = vec![b'x'; 4 * READ_AHEAD_BYTES_MAX];
+            client.write_all(&body).await.expect("the write succeeds");
+            let mut server = TimeoutStream::new(Box::new(server), Client::default());
+            let request = server.client().request(Caller::default());
+            let mut context = Context::from_waker(std::task::Waker::noop());
+            server.client().start_request();
+            assert!(server.poll_abandoned(&mut context).is_pending());
+
+            advance(unread_for).await;
+            drop(client);
+            server.read_exact(&mut body).await.expect("the body is complete");
+            assert!(server.poll_abandoned(&mut context).is_pending());
+            assert!(server.client().is_eof());
+            assert_eq!(request.is_cancelled(), is_disconnect, "after {unread_for:?}");
+        }
     }
 
     #[tokio::test]
