@@ -30,12 +30,14 @@
 //!
 //! # Requests
 //!
+//! - `body_reader` reads a large body piece by piece.
 //! - `credentials` extracts the access token or the client certificate.
 //! - [`csrf`] rejects requests that another website makes a browser send.
 //! - `names` converts URL paths and the keys of other protocols to lock names.
 //! - `owner` builds the owner string for clients of other protocols.
 
 mod arrivals;
+pub(crate) mod body_reader;
 pub mod connections;
 pub(crate) mod credentials;
 pub mod csrf;

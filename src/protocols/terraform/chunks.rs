@@ -22,28 +22,24 @@ pub(super) struct ChunkedState {
     pub(super) chunks: Vec<(LockName, Payload)>,
 }
 
-/// Splits a compressed state into chunks if necessary. `id` belongs to no lease: it is only a
-/// unique number, which makes the chunk names differ from those of other versions of the state.
-pub(super) fn split_state(
+/// Names the chunks of a compressed state, unless it fits into one payload. `id` belongs to no lease:
+/// it is only a unique number, which makes the names differ from those of other versions of the state.
+pub(super) fn name_chunks(
     state: &LockName,
-    compressed: &[u8],
+    compressed: &[Payload],
     id: LeaseId,
 ) -> Result<ChunkedState, ValidationError> {
-    if compressed.len() <= PAYLOAD_BYTES_MAX {
-        return Ok(ChunkedState { payload: Payload::new(compressed)?, chunks: Vec::new() });
+    if let [payload] = compressed {
+        return Ok(ChunkedState { payload: payload.clone(), chunks: Vec::new() });
     }
 
     // A larger state is stored as one lock per chunk. Its own payload is then a manifest, from
     // which the names of the chunks are derived.
-    let slices = compressed.chunks(PAYLOAD_BYTES_MAX);
-    let chunk_count = slices.len();
+    let chunk_count = compressed.len();
     let manifest = [MANIFEST_PREFIX, format!("{id} {chunk_count}").as_bytes()].concat();
     let payload = Payload::new(&manifest)?;
 
-    let mut chunks = Vec::new();
-    for (name, slice) in names(state, &payload).into_iter().zip(slices) {
-        chunks.push((name, Payload::new(slice)?));
-    }
+    let chunks: Vec<_> = names(state, &payload).into_iter().zip(compressed.to_vec()).collect();
     // `names` omits a chunk whose name would exceed the limit for lock names.
     if chunks.len() < chunk_count {
         return Err(ValidationError(

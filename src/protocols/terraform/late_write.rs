@@ -8,15 +8,17 @@
 //! again. A late write therefore never replaces a newer state. A connected client may do that, as
 //! `terraform state push -force` does.
 
-use axum::http::StatusCode;
-use bytes::Bytes;
-use oarlock_core::ids::Owner;
-use oarlock_service::gateway::work_pool::Work;
-use serde::Deserialize;
+use std::sync::Arc;
 
-use super::compression;
+use axum::http::StatusCode;
+use oarlock_core::ids::{Owner, Payload};
+use oarlock_service::gateway::work_pool::Work;
+
+use super::download::{ReadError, StateReader};
 use super::error::TerraformError;
+use super::serial::SerialSearch;
 use super::states::{Backend, Replaces};
+use super::versions::Version;
 
 /// Another late write can replace the stored state between the comparison and the commit.
 const ATTEMPTS_MAX: usize = 3;
@@ -24,15 +26,8 @@ const ATTEMPTS_MAX: usize = 3;
 /// A state that Terraform has sent under the lock with the id `lock_id`.
 pub(super) struct LateWrite<'a> {
     pub(super) lock_id: &'a str,
-    pub(super) state: Bytes,
-    pub(super) compressed: &'a [u8],
+    pub(super) compressed: &'a [Payload],
     pub(super) writer: &'a Owner,
-}
-
-/// The field by which Terraform orders the versions of a state. `OpenTofu` does not encrypt it.
-#[derive(Deserialize)]
-struct StateVersion {
-    serial: u64,
 }
 
 impl LateWrite<'_> {
@@ -71,8 +66,7 @@ impl LateWrite<'_> {
         backend: &Backend<'_>,
         work: &Work<'_>,
     ) -> Result<Replaces, TerraformError> {
-        // Parsing a state is expensive, so it runs on the work pool.
-        let serial = serial_of(work, self.state.clone()).await?;
+        let serial = serial_of(backend, work, Version::from_chunks(self.compressed)).await?;
 
         // Each version of a state has its own fencing token. The tokens are read before the stored
         // serial, so that the commit fails if the state changes afterwards.
@@ -95,15 +89,29 @@ async fn stored_serial(
     backend: &Backend<'_>,
     work: &Work<'_>,
 ) -> Result<Option<u64>, TerraformError> {
-    let Some(compressed) = backend.read().await? else { return Ok(None) };
-    let Some(state) = compression::decompress(work, compressed.into()).await? else {
-        return Ok(None);
-    };
-    serial_of(work, state.into()).await
+    Ok(backend.read(|version| serial_of(backend, work, version)).await?.flatten())
 }
 
 /// Returns `None` for a state without a serial. The backend stores any content.
-async fn serial_of(work: &Work<'_>, state: Bytes) -> Result<Option<u64>, TerraformError> {
-    let version = work.run(move || serde_json::from_slice::<StateVersion>(&state).ok()).await?;
-    Ok(version.map(|version| version.serial))
+async fn serial_of(
+    backend: &Backend<'_>,
+    work: &Work<'_>,
+    version: Arc<Version>,
+) -> Result<Option<u64>, ReadError> {
+    let mut reader = StateReader::new(backend.service, backend.request, version);
+    let mut search = SerialSearch::default();
+    loop {
+        let piece;
+        (piece, reader) = match reader.next().await {
+            Ok(Some(next)) => next,
+            Ok(None) | Err(ReadError::NotAState) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+
+        let serial;
+        (serial, search) = work.run_step(move || (search.scan(&piece), search)).await?;
+        if serial.is_some() {
+            return Ok(serial);
+        }
+    }
 }

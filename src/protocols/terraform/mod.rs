@@ -1,11 +1,11 @@
 //! The `http` backend of Terraform and `OpenTofu`: state locking and state storage.
 //! ```text
-//!  routes ─┬─> error        error responses
-//!          ├─> lock_info    the JSON that describes a lock's holder
-//!          ├─> compression  zlib encoding of states
-//!          ├─> chunks       splits large states
-//!          ├─> late_write   stores the state of a client that has died
-//!          └─> states ─> service::keys
+//!  routes ─┬─> error       error responses
+//!          ├─> lock_info   the JSON that describes a lock's holder
+//!          ├─> upload      receives a state within the node's memory  ─> compression
+//!          ├─> download    streams a state to its reader              ─> compression, versions
+//!          ├─> late_write  stores the state of a client that has died ─> serial
+//!          └─> states      the transactions on locks and states       ─> chunks, chunk_window
 //! ```
 //!
 //! # Mapping to locks
@@ -22,13 +22,18 @@
 //! work of the next holder. The lock check and the write are therefore one transaction, which
 //! commits only if the writer still holds the lock.
 
+mod chunk_window;
 mod chunks;
 mod compression;
+mod download;
 mod error;
 mod late_write;
 mod lock_info;
 mod routes;
+mod serial;
 mod states;
+mod upload;
+mod versions;
 
 #[cfg(test)]
 mod tests;

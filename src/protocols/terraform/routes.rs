@@ -11,17 +11,20 @@ use futures_util::future::BoxFuture;
 use oarlock_core::ids::{HolderName, LockName, Owner, ValidationError};
 use oarlock_core::query::KeyView;
 use oarlock_service::Service;
+use oarlock_service::gateway::work_pool::Work;
 use oarlock_service::identity::accounts::Resource;
 use percent_encoding::percent_decode_str;
 
-use super::chunks::COMPRESSED_BYTES_MAX;
-use super::compression::{self, STATE_BYTES_MAX};
+use super::compression::STATE_BYTES_MAX;
+use super::download::StateReader;
 use super::error::TerraformError;
 use super::late_write::LateWrite;
 use super::lock_info::LockInfo;
-use super::states::{Backend, Replaces};
+use super::states::{Backend, Replaces, Transfers};
+use super::upload::Upload;
+use crate::net::body_reader::BodyReader;
 use crate::net::http::{
-    self, AuthResult, BodyLimits, HttpProtocol, HttpRequest, JSON, TEXT, typed_response,
+    self, AuthResult, BodyLimits, HttpProtocol, HttpRequest, TEXT, typed_response,
 };
 use crate::net::names;
 use crate::net::owner::default_owner;
@@ -41,7 +44,10 @@ const STATE_LIMITS: BodyLimits = BodyLimits {
 
 /// The HTTP handler for Terraform's `http` backend, through which Terraform locks, reads and writes
 /// its state.
-pub struct Terraform(pub(super) Arc<Service>);
+pub struct Terraform {
+    pub(super) service: Arc<Service>,
+    transfers: Transfers,
+}
 
 /// The operation that Terraform's `http` backend requests on a state file or its lock, as selected
 /// by the HTTP method and path.
@@ -56,7 +62,7 @@ enum StateAction {
 
 impl Terraform {
     pub fn new(service: Arc<Service>) -> Self {
-        Self(service)
+        Self { service, transfers: Transfers::new() }
     }
 
     /// Runs the operation of Terraform's HTTP backend that the path and the method select. An
@@ -81,7 +87,8 @@ impl Terraform {
         let state = lock_name("terraform-state/", name)?;
 
         let request = auth?;
-        let backend = Backend { service: &self.0, request: &request, lock, state };
+        let Self { service, transfers } = self;
+        let backend = Backend { service, transfers, request: &request, lock, state };
 
         match action {
             StateAction::Lock => {
@@ -186,21 +193,18 @@ async fn unlock(backend: &Backend<'_>, body: Body) -> Result<(), TerraformError>
 }
 
 async fn read(backend: &Backend<'_>) -> Result<Response, TerraformError> {
-    let work = backend.service.work.start(&backend.request.caller, None)?;
+    let Backend { service, request, .. } = backend;
+    request.caller.check_cpu()?;
 
     // Before Terraform saves its first state, it checks again that none exists. An expired JWT may
     // learn that, but never gets a state, which can contain secrets.
     let context = backend.read_context().await?;
-    let Some(compressed) = backend.with_request(&context).read().await? else {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+    let respond = |version| async {
+        request.caller.require_current()?;
+        StateReader::new(service, &context, version).into_response().await
     };
-    backend.request.caller.require_current()?;
-
-    let Some(state) = compression::decompress(&work, compressed.into()).await? else {
-        let message = "this key was written through another protocol and is not a Terraform state";
-        return Err(TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, message));
-    };
-    Ok(typed_response(StatusCode::OK, JSON, state))
+    let response = backend.with_request(&context).read(respond).await?;
+    Ok(response.unwrap_or_else(|| StatusCode::NO_CONTENT.into_response()))
 }
 
 /// Compresses and stores the state in `body`, if the caller may write it.
@@ -210,13 +214,39 @@ async fn write(
     writer: &Owner,
     body: Body,
 ) -> Result<(), TerraformError> {
-    let state = http::read(body, STATE_LIMITS).await?;
     let id = lock_id(uri);
+    let mut body = BodyReader::new(body, STATE_LIMITS);
+    let (upload, work) = match receive(backend, id.as_deref(), writer, &mut body).await {
+        Ok(received) => received,
+        Err(error) => {
+            body.discard_rest().await?;
+            return Err(error);
+        }
+    };
+
+    let compressed = &upload.chunks;
+    let result = backend.write(id.as_deref(), compressed, writer, Replaces::Any).await;
+    match (&id, result) {
+        (Some(lock_id), Err(first_error)) if backend.request.is_cancelled() => {
+            let late_write = LateWrite { lock_id, compressed, writer };
+            late_write.store(backend, &work, first_error).await
+        }
+        (_, result) => result,
+    }
+}
+
+/// Receives a state, if the caller may write it. Also returns the request's access to the work pool.
+async fn receive<'a>(
+    backend: &Backend<'a>,
+    id: Option<&str>,
+    writer: &Owner,
+    body: &mut BodyReader,
+) -> Result<(Upload<'a>, Work<'a>), TerraformError> {
     let caller = &backend.request.caller;
 
-    // Check the lock first, so that a write that would be rejected is not compressed. The commit
-    // checks it again.
-    if let Err(error) = backend.check_write(id.as_deref(), writer).await {
+    // Check the lock first, so that a write that would be rejected takes neither memory nor CPU time.
+    // The commit checks it again.
+    if let Err(error) = backend.check_write(id, writer).await {
         // A write with a lock id was counted like a renewal, without a charge to the rate quota.
         // Record it in the usage, still without a charge, so that a retry loop is visible.
         if id.is_some()
@@ -236,22 +266,8 @@ async fn write(
         Some(_) => pool.start_over_quota(caller, connection_id),
         None => pool.start(caller, connection_id)?,
     };
-    let Some(compressed) = compression::compress(&work, state.clone()).await? else {
-        let message = format!(
-            "the compressed state exceeds {COMPRESSED_BYTES_MAX} bytes; store it elsewhere, and \
-             use this address only as lock_address"
-        );
-        return Err(TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &message));
-    };
-
-    let result = backend.write(id.as_deref(), &compressed, writer, Replaces::Any).await;
-    match (&id, result) {
-        (Some(lock_id), Err(first_error)) if backend.request.is_cancelled() => {
-            let late_write = LateWrite { lock_id, state, compressed: &compressed, writer };
-            late_write.store(backend, &work, first_error).await
-        }
-        (_, result) => result,
-    }
+    let upload = backend.transfers.upload_memory.receive(body, &work).await?;
+    Ok((upload, work))
 }
 
 /// Returns the writer's lock id from the `ID` query parameter.

@@ -3,12 +3,12 @@
 //! Each change is a read-modify-write closure. The service commits its writes only if the locks
 //! that it read are unchanged, and otherwise runs it again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::http::StatusCode;
 use oarlock_core::command::{Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
 use oarlock_core::ids::{LockName, Owner, Payload, Token};
-use oarlock_core::limits::{PAYLOAD_BYTES_MAX, TRANSACT_BYTES_MAX};
 use oarlock_core::named::HolderId;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
@@ -19,19 +19,17 @@ use oarlock_service::gateway::kv::{KeySnapshot, token_of};
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::request::RequestContext;
 
+use super::chunk_window::SharedChunkWindow;
 use super::chunks::{self, ChunkedState};
+use super::download::ReadError;
 use super::error::TerraformError;
 use super::lock_info::{LockInfo, foreign_holder_info, holder_info, with_credential};
+use super::upload::UploadMemory;
+use super::versions::{RetainedVersions, Version};
 use crate::net::owner::{owner, with_subject};
 
 /// TTL of an uploaded chunk until its state is committed.
 const CHUNK_TTL_MS: u64 = 10 * 60 * 1_000;
-/// Limits each read to 1 MiB.
-const CHUNKS_PER_READ: usize = 16;
-/// Limits each upload to 256 KiB. On a slow link, a larger log entry would delay the writes of other
-/// clients, and the heartbeats.
-const CHUNKS_PER_UPLOAD: usize = 4;
-const _: () = assert!(CHUNKS_PER_UPLOAD * PAYLOAD_BYTES_MAX <= TRANSACT_BYTES_MAX);
 /// Number of attempts to read a chunked state while other clients keep replacing it.
 const READ_ATTEMPTS_MAX: usize = 5;
 
@@ -43,9 +41,27 @@ pub(super) enum Replaces {
     Version(Option<Token>),
 }
 
+/// The limits that all reads and writes of states on a node share.
+pub(super) struct Transfers {
+    pub(super) upload_memory: UploadMemory,
+    chunk_window: SharedChunkWindow,
+    versions: RetainedVersions,
+}
+
+impl Transfers {
+    pub(super) fn new() -> Self {
+        Self {
+            upload_memory: UploadMemory::new(),
+            chunk_window: SharedChunkWindow::default(),
+            versions: RetainedVersions::default(),
+        }
+    }
+}
+
 /// One Terraform state and its lock, accessed on behalf of one request.
 pub(super) struct Backend<'a> {
-    pub(super) service: &'a Service,
+    pub(super) service: &'a Arc<Service>,
+    pub(super) transfers: &'a Transfers,
     pub(super) request: &'a RequestContext,
     pub(super) lock: LockName,
     pub(super) state: LockName,
@@ -119,6 +135,7 @@ impl Backend<'_> {
     pub(super) fn with_request<'b>(&'b self, request: &'b RequestContext) -> Backend<'b> {
         Backend {
             service: self.service,
+            transfers: self.transfers,
             request,
             lock: self.lock.clone(),
             state: self.state.clone(),
@@ -168,53 +185,41 @@ impl Backend<'_> {
         Ok(self.service.permit(&self.request.caller, Action::Force, scope)?)
     }
 
-    /// Reads the compressed state, reassembling its chunks. Returns `None` if no state is stored.
-    pub(super) async fn read(&self) -> Result<Option<Vec<u8>>, TerraformError> {
+    /// Runs `read` on the current version of the state, and again if another client replaces that
+    /// version meanwhile. Returns `None` if no state is stored.
+    pub(super) async fn read<T, F: Future<Output = Result<T, ReadError>>>(
+        &self,
+        read: impl Fn(Arc<Version>) -> F,
+    ) -> Result<Option<T>, TerraformError> {
         for _ in 0..READ_ATTEMPTS_MAX {
-            let stored = self.payloads(std::slice::from_ref(&self.state)).await?;
-            let Some(payload) = stored.first() else { return Ok(None) };
-            let names = chunks::names(&self.state, payload);
-            if names.is_empty() {
-                // The payload is not a manifest, but the state itself.
-                return Ok(Some(payload.as_bytes().to_vec()));
+            let Some(version) = self.current_version().await? else { return Ok(None) };
+            match read(version).await {
+                Err(ReadError::Replaced) => {}
+                result => return Ok(Some(result?)),
             }
-
-            let mut compressed = Vec::new();
-            let mut chunks_read = 0;
-            for batch in names.chunks(CHUNKS_PER_READ) {
-                for chunk in self.payloads(batch).await? {
-                    chunks_read += 1;
-                    compressed.extend_from_slice(chunk.as_bytes());
-                }
-            }
-            if chunks_read == names.len() {
-                return Ok(Some(compressed));
-            }
-            // Chunks are missing because another client replaced the state meanwhile. Retry.
         }
         Err(TerraformError::being_written())
+    }
+
+    async fn current_version(&self) -> Result<Option<Arc<Version>>, TerraformError> {
+        let Self { service, request, state, .. } = self;
+        let keys = service.read_keys(request, [state.clone()].into()).await?;
+        let KeyView::Held { payload, .. } = view(&keys, state) else { return Ok(None) };
+
+        let names = chunks::names(state, payload);
+        if names.is_empty() {
+            // The payload is not a manifest, but the state itself.
+            return Ok(Some(Version::from_chunks(std::slice::from_ref(payload))));
+        }
+        Ok(Some(self.transfers.versions.open(names)))
     }
 
     /// Reads the fencing tokens of the lock and of the stored state. Each version of a state has
     /// its own token.
     pub(super) async fn tokens(&self) -> Result<(Option<Token>, Option<Token>), TerraformError> {
-        let Self { service, request, lock, state } = self;
+        let Self { service, request, lock, state, .. } = self;
         let keys = service.read_keys(request, [lock.clone(), state.clone()].into()).await?;
         Ok((token_of(view(&keys, lock)), token_of(view(&keys, state))))
-    }
-
-    /// Reads the payloads of these locks, in order. Locks without a payload are skipped.
-    async fn payloads(&self, names: &[LockName]) -> Result<Vec<Payload>, TerraformError> {
-        let requested = names.iter().cloned().collect::<BTreeSet<_>>();
-        let keys = self.service.read_keys(self.request, requested).await?;
-
-        let mut payloads = Vec::new();
-        for name in names {
-            if let KeyView::Held { payload, .. } = view(&keys, name) {
-                payloads.push(payload.clone());
-            }
-        }
-        Ok(payloads)
     }
 
     /// Stores chunks of an uncommitted state in one transaction, with a TTL.
@@ -275,7 +280,7 @@ impl Backend<'_> {
         id: Option<&str>,
         anonymous: &Owner,
     ) -> Result<(), TerraformError> {
-        let Self { service, request, lock, state } = self;
+        let Self { service, request, lock, state, .. } = self;
         for name in [lock, state] {
             service.permit(&request.caller, Action::Acquire, Scope::Name(name.as_str()))?;
         }
@@ -287,13 +292,13 @@ impl Backend<'_> {
     pub(super) async fn write(
         &self,
         id: Option<&str>,
-        compressed: &[u8],
+        compressed: &[Payload],
         anonymous: &Owner,
         replaces: Replaces,
     ) -> Result<(), TerraformError> {
-        let Self { service, request, lock, state } = self;
+        let Self { service, request, lock, state, .. } = self;
         let ChunkedState { payload, chunks } =
-            chunks::split_state(state, compressed, service.mint_lease_id())?;
+            chunks::name_chunks(state, compressed, service.mint_lease_id())?;
 
         // One transaction replaces the state, makes its chunks permanent, and deletes the old ones.
         let commit = |keys: &KeySnapshot, changes: &mut BTreeMap<LockName, Mutation>| {
@@ -317,8 +322,12 @@ impl Backend<'_> {
         // `anonymous` owns them only if the lock has no holder.
         let mut uploaded = Vec::new();
         let upload = async {
-            for batch in chunks.chunks(CHUNKS_PER_UPLOAD) {
-                self.upload_chunks(batch, anonymous).await?;
+            let window = self.transfers.chunk_window.join();
+            while uploaded.len() < chunks.len() {
+                let rest = &chunks[uploaded.len()..];
+                let room = window.reserve(rest.len()).await;
+                let batch = &rest[..room.chunk_count];
+                room.run(self.upload_chunks(batch, anonymous)).await?;
                 uploaded.extend(batch.iter().map(|(name, _)| name.clone()));
             }
             service.change(request, [lock.clone(), state.clone()], commit).await
@@ -357,7 +366,7 @@ impl Backend<'_> {
 
     /// Deletes the state. The lock must be free.
     pub(super) async fn delete(&self) -> Result<(), TerraformError> {
-        let Self { service, request, lock, state } = self;
+        let Self { service, request, lock, state, .. } = self;
         let result = service.change(request, [lock.clone(), state.clone()], |keys, changes| {
             match (view(keys, lock), view(keys, state)) {
                 (KeyView::Free, KeyView::Free) => {}

@@ -1,6 +1,8 @@
 //! Tests with the requests that Terraform sends, against an in-memory single-node cluster.
 
+mod downloads;
 mod late_writes;
+mod uploads;
 
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
@@ -92,7 +94,7 @@ async fn held_lock_returns_holder_info_and_retries_succeed() {
 
 /// Acquires a lock as `oarlock run --as "run 17"` does, with a TTL of 10 s and no renewal.
 async fn start_run(node: &Node) {
-    let service = &node.0.0;
+    let service = &node.0.service;
     let claim = Claim {
         lease_id: service.mint_lease_id(),
         name: LockName::new("apply/network").expect("the name is valid"),
@@ -119,7 +121,7 @@ async fn start_run(node: &Node) {
 #[tokio::test(start_paused = true)]
 async fn bound_lock_expires_with_run_and_late_write_is_rejected() {
     let node = node();
-    let service = std::sync::Arc::clone(&node.0.0);
+    let service = std::sync::Arc::clone(&node.0.service);
     tokio::spawn(async move { service.run_leader_tasks().await });
     let address = format!("{NAME}?as=run%2017");
     let (status, rejection) = node.send("LOCK", &address, info("one")).await;
@@ -140,7 +142,7 @@ async fn bound_lock_expires_with_run_and_late_write_is_rejected() {
 
 /// Creates an access token with these permissions, and authenticates with it.
 async fn caller(node: &Node, by: &Caller, rights: Vec<Permission>) -> Caller {
-    let service = &node.0.0;
+    let service = &node.0.service;
     let is_first = !service.requires_credentials();
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
     let wanted = NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
@@ -258,7 +260,7 @@ async fn chunks_of_large_state_are_deleted_with_it() {
     let count = async || {
         let (prefix, after) = ("terraform-state/".to_owned(), None);
         let request = RpcRequest::Read(Query::Locks { prefix, after, limit: 1_000 });
-        let response = node.0.0.call(request, REQUEST_DEADLINE).await;
+        let response = node.0.service.call(request, REQUEST_DEADLINE).await;
         let ResponseBody::Locks(page) = response.expect("the request is answered").body else {
             panic!("expected a page of locks")
         };
@@ -281,7 +283,7 @@ async fn chunks_of_large_state_are_deleted_with_it() {
 /// Creates an identity that may use Terraform, with one quota.
 async fn team_with_quota(node: &Node, quota: (Resource, u32)) -> Caller {
     let rights = ["acquire:terraform".to_owned()];
-    Identities::new(&node.0.0).await.create("team", &rights, &[quota]).await.1
+    Identities::new(&node.0.service).await.create("team", &rights, &[quota]).await.1
 }
 
 #[tokio::test]
@@ -292,8 +294,12 @@ async fn byte_quota_allows_overwrite_and_rejected_state_leaves_no_chunks() {
     for (length, status) in [(120_000, 200), (140_000, 429), (300_000, 429), (120_000, 200)] {
         assert_eq!(node.send_as(&team, "POST", NAME, noise(length)).await.0, status, "{length}");
         assert_eq!(node.send_as(&team, "GET", NAME, "").await, (200, noise(120_000)));
-        let stored =
-            node.0.0.local_key_page("terraform-state/", None).await.expect("the page is read");
+        let stored = node
+            .0
+            .service
+            .local_key_page("terraform-state/", None)
+            .await
+            .expect("the page is read");
         assert_eq!(stored.keys.len(), 3, "the manifest and two chunks, after {length}");
     }
 }
@@ -358,8 +364,12 @@ async fn lock_holder_cannot_exceed_twice_the_quota() {
         assert_eq!(node.send_as(&team, "LOCK", NAME, info("one")).await.0, 200, "{quota:?}");
         let written = node.send_as(&team, "POST", &format!("{NAME}?ID=one"), noise(length)).await;
         assert_eq!(written.0, 429, "{quota:?}");
-        let stored =
-            node.0.0.local_key_page("terraform-state/", None).await.expect("the page is read");
+        let stored = node
+            .0
+            .service
+            .local_key_page("terraform-state/", None)
+            .await
+            .expect("the page is read");
         assert_eq!(stored.keys.len(), 0, "{quota:?}");
     }
 }
@@ -421,7 +431,7 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
         extras: None,
     });
     let request = RpcRequest::Propose(acquire);
-    let held = node.0.0.call(request, REQUEST_DEADLINE).await;
+    let held = node.0.service.call(request, REQUEST_DEADLINE).await;
     held.expect("the lock is granted");
     let (status, holder) = node.send("LOCK", NAME, info("one")).await;
     let holder: Value = serde_json::from_str(&holder).expect("the JSON parses");

@@ -349,7 +349,12 @@ async fn respond(api: Api, request: Request<Body>) -> (u16, String) {
     let (parts, mut body) = api.handle(request).await.into_parts();
     let frame = body.frame().await.map(|frame| frame.expect("a frame arrives"));
     let data = frame.as_ref().and_then(Frame::data_ref);
-    let text = data.map_or_default(|data| String::from_utf8_lossy(data).into_owned());
+    let mut text = data.map_or_default(|data| String::from_utf8_lossy(data).into_owned());
+    // A stream of events does not end, but one with a length does.
+    if parts.headers.contains_key("content-length") {
+        let rest = body.collect().await.expect("the body arrives").to_bytes();
+        text.push_str(&String::from_utf8_lossy(&rest));
+    }
     let trailers = frame.as_ref().and_then(Frame::trailers_ref).unwrap_or(&parts.headers);
     let status =
         match trailers.get("grpc-status").map(|code| code.to_str().expect("the path is UTF-8")) {
