@@ -39,6 +39,8 @@ class LiveData(NamedTuple):
     held_locks: int = 0
     #: The metadata of all held locks together.
     metadata_bytes: int = 0
+    #: The metadata of one acquire, which the history retains.
+    request_metadata_bytes: int = 0
 
 
 class Estimate(NamedTuple):
@@ -50,8 +52,14 @@ class Estimate(NamedTuple):
 
 def estimate(live: LiveData, snapshot_bytes: int) -> Estimate:
     """The formulas of docs/operations/sizing.md. The writers send no request IDs, so that term is zero."""
-    memory = 260 * MIB + 6 * live.payload_bytes + 642 * live.held_locks + live.metadata_bytes * 3 // 2
-    disk = 512 * MIB + 16 * snapshot_bytes
+    memory = (
+        260 * MIB
+        + 642 * live.held_locks
+        + (live.metadata_bytes + live.value_bytes) * 3 // 2
+        + 40_000 * live.request_metadata_bytes
+        + 3 * live.payload_bytes
+    )
+    disk = 640 * MIB + 20 * snapshot_bytes
     return Estimate(memory, disk)
 
 

@@ -191,7 +191,8 @@ class MetadataWriter(Writer):
     @classmethod
     def live_data(cls) -> LiveData:
         locks = cls.COUNT * cls.KEYS_EACH
-        return LiveData(held_locks=locks, metadata_bytes=locks * (cls.SIZE + 1))
+        size = cls.SIZE + 1
+        return LiveData(held_locks=locks, metadata_bytes=locks * size, request_metadata_bytes=size)
 
     def prepare(self, cluster: Cluster) -> None:
         self._previous_session_id: str = request(cluster, "POST", "/v1/sessions", self.SESSION)["session_id"]
