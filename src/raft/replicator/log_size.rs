@@ -54,8 +54,6 @@ impl RaftReplicator {
         let mut overdue_guard = None;
         loop {
             ticks.tick().await;
-            // The state store also writes snapshots, for its compactions. Raft does not know those,
-            // and purges nothing beyond the latest one that it has requested.
             let (snapshot_id, applied_id) = {
                 let metrics = self.raft.data_metrics();
                 let metrics = metrics.borrow_watched();
@@ -66,10 +64,14 @@ impl RaftReplicator {
             let interval_bytes =
                 INTERVAL_BYTES_MIN.max(INTERVAL_PER_SNAPSHOT_BYTE * snapshot_bytes);
 
-            // A file that could not be read or verified is replaced too. openraft ignores the
-            // request while it builds a snapshot, and fails only at shutdown.
+            // A request also replaces a file that could not be read or verified, and makes Raft
+            // adopt the snapshot of a compaction. openraft ignores the request while it builds a
+            // snapshot, and fails only at shutdown.
             let new_bytes = self.log.bytes_in(snapshot_id.next_index()..applied_id.next_index());
-            if new_bytes > interval_bytes || file.is_some_and(|file| file.is_damaged()) {
+            if new_bytes > interval_bytes
+                || file.is_some_and(|file| file.is_damaged())
+                || self.machine.has_unreported_snapshot()
+            {
                 let _ = self.raft.trigger().snapshot().await;
             }
 

@@ -6,7 +6,7 @@
 //!
 //! The flusher writes a snapshot when Raft requests one, and when the store needs a compaction. It
 //! does not ask Raft for the latter, because the store also grows while a starting node replays its
-//! log, before Raft runs.
+//! log, before Raft runs. Raft adopts such a snapshot afterwards.
 //!
 //! If a write fails, the flusher discards the store and creates a new one. This loses nothing,
 //! because the state is in memory and can be recovered from the snapshot and the log.
@@ -294,8 +294,11 @@ impl Flusher {
         // A shutdown does not wait for a compaction.
         let needs_compaction = store.needs_compaction(self.options.obsolete_bytes_allowed)
             && !self.shared.lock().is_stopping();
-        if needs_compaction || !checkpoint.replies.is_empty() {
-            self.snapshot_and_compact(needs_compaction, checkpoint.replies);
+        // Raft withdraws its request if it can adopt an earlier snapshot.
+        let mut replies = checkpoint.replies;
+        replies.retain(|reply| !reply.is_closed());
+        if needs_compaction || !replies.is_empty() {
+            self.snapshot_and_compact(needs_compaction, replies);
         }
         pause.max(self.options.batch_interval.saturating_sub(started.elapsed()))
     }
@@ -349,6 +352,7 @@ impl Flusher {
             Ok(_) | Err(_) => {}
         }
 
+        let mut is_reported = false;
         for reply in replies {
             // An `io::Error` cannot be cloned.
             let response = match &result {
@@ -356,7 +360,10 @@ impl Flusher {
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             };
             // The requester may have stopped waiting. The snapshot is kept regardless.
-            let _ = reply.send(response);
+            is_reported |= reply.send(response).is_ok();
+        }
+        if result.is_ok() {
+            self.shared.has_unreported_snapshot.send_replace(!is_reported);
         }
     }
 

@@ -93,6 +93,9 @@ pub(crate) struct SharedMachine {
     entry_sink: OnceLock<EntrySink>,
     fatal: Fatal,
     pub(crate) snapshots: Arc<Snapshots>,
+    /// Whether the flusher has written the current snapshot without a request, so that Raft does not
+    /// know it yet.
+    pub(crate) has_unreported_snapshot: watch::Sender<bool>,
     was_rebuilt: bool,
     /// Whether the state store has fallen back to memory because sled hung.
     is_store_hung: AtomicBool,
@@ -149,6 +152,7 @@ impl SharedMachine {
             entry_sink: OnceLock::new(),
             fatal,
             snapshots,
+            has_unreported_snapshot: watch::Sender::new(false),
             was_rebuilt,
             is_store_hung: AtomicBool::new(false),
             flusher: Mutex::new(None),
@@ -379,6 +383,12 @@ impl MachineHandle {
         SnapshotWaitGuard(Arc::clone(&self.shared))
     }
 
+    /// Returns whether a compaction has written a snapshot that Raft does not know. Raft adopts that
+    /// snapshot when it next requests one.
+    pub fn has_unreported_snapshot(&self) -> bool {
+        *self.shared.has_unreported_snapshot.borrow()
+    }
+
     /// Estimates how many rows must be written to produce a snapshot of the current state.
     pub fn rows_to_snapshot(&self) -> u64 {
         let unflushed_rows = self.shared.lock().unflushed_rows() as u64;
@@ -478,6 +488,26 @@ impl Drop for StateMachine {
 pub struct SnapshotBuilder {
     shared: Arc<SharedMachine>,
     reply: oneshot::Receiver<io::Result<SnapshotFile>>,
+    /// Whether the snapshot of a compaction will do, although it can be of an earlier position. It
+    /// lets Raft purge the log as well, and a full disk may have no space for a second one.
+    accepts_unreported: bool,
+}
+
+impl SnapshotBuilder {
+    /// Waits for the flusher's response. Returns `None` if the state machine is stopping.
+    async fn response(&mut self) -> Option<io::Result<SnapshotFile>> {
+        let mut is_unreported = self.shared.has_unreported_snapshot.subscribe();
+        let unreported = async { is_unreported.wait_for(|it| *it).await.is_ok() };
+        tokio::select! {
+            biased;
+            true = unreported, if self.accepts_unreported => {
+                self.reply.close();
+                self.shared.has_unreported_snapshot.send_replace(false);
+                self.shared.snapshots.current().map(Ok)
+            }
+            reply = &mut self.reply => reply.ok(),
+        }
+    }
 }
 
 fn as_snapshot(file: SnapshotFile) -> SnapshotOf {
@@ -492,7 +522,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<SnapshotOf, io::Error> {
         let mut is_logged = false;
         loop {
-            let Ok(result) = (&mut self.reply).await else {
+            let Some(result) = self.response().await else {
                 return Err(io::Error::other("the state machine is stopping"));
             };
             match result {
@@ -500,7 +530,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if !is_logged {
                         is_logged = true;
-                        tracing::warn!(%error, "no disk space to write a snapshot; retrying");
+                        tracing::warn!(
+                            %error,
+                            "no disk space to write a snapshot, so the log cannot be purged; \
+                             retrying. Free as much space as the live data takes, or enlarge the disk"
+                        );
                     }
                     tokio::time::sleep(FULL_DISK_RETRY).await;
                     self.reply = self.shared.request_snapshot();
@@ -555,7 +589,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { shared: Arc::clone(&self.shared), reply: self.shared.request_snapshot() }
+        let reply = self.shared.request_snapshot();
+        SnapshotBuilder { shared: Arc::clone(&self.shared), reply, accepts_unreported: false }
+    }
+
+    /// openraft forces a snapshot if it needs one that includes all applied entries.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        Some(SnapshotBuilder { accepts_unreported: !force, ..self.get_snapshot_builder().await })
     }
 
     /// Replaces the state with a snapshot from the leader.

@@ -1,6 +1,7 @@
 //! Tests that the state store and the flush queue depend on the live data, and not on how often it
 //! was rewritten.
 
+use futures_util::FutureExt;
 use oarlock_core::command::{Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
 use oarlock_core::ids::Payload;
 use oarlock_core::limits::PAYLOAD_BYTES_MAX;
@@ -9,7 +10,7 @@ use super::*;
 use crate::state_machine::apply_to;
 use crate::state_machine::flush_queue::{FlushTask, MachineState, StoreStatus};
 use crate::state_machine::flusher::Flusher;
-use crate::testing::Random;
+use crate::testing::{Random, manual_flusher};
 
 const KIB: u64 = 1024;
 const ALLOWED_BYTES: u64 = 256 * KIB;
@@ -133,6 +134,36 @@ fn rewritten_value_compacts_store_beside_many_small_rows() {
         node.apply(&rewrite(index, 32 * 1024));
     }
     assert_eq!(node.image(), rows);
+}
+
+#[tokio::test]
+async fn raft_adopts_snapshot_of_compaction_if_disk_has_no_space_for_another() {
+    let (snapshots, stores) = (MemoryFiles::new(), MemoryFiles::new());
+    let log = LogFacts { has: &|_| Ok(true), last_purged: None };
+    let fatal = Arc::new(|why: &str| panic!("{why}"));
+    let (mut machine, handle, mut flusher) =
+        manual_flusher::open(Arc::new(snapshots.clone()), Arc::new(stores), CLUSTER, &log, fatal)
+            .expect("the stores open");
+    for index in 1..=5 {
+        machine.shared.apply(&rewrite(index, 32 * 1024)).expect("the entry is applied");
+        while flusher.has_work() {
+            flusher.work();
+        }
+    }
+    assert!(handle.has_unreported_snapshot());
+
+    snapshots.set_full(true);
+    let mut builder = machine.try_create_snapshot_builder(false).await.expect("a builder");
+    let snapshot = builder.build_snapshot().now_or_never().expect("the flusher is not needed");
+    assert_eq!(snapshot.expect("a snapshot").meta, at(4));
+    assert!(!handle.has_unreported_snapshot());
+
+    // The withdrawn request writes no second snapshot.
+    snapshots.set_full(false);
+    while flusher.has_work() {
+        flusher.work();
+    }
+    assert_eq!(snapshots.image().len(), 1);
 }
 
 #[test]

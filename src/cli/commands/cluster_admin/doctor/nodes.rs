@@ -132,11 +132,7 @@ fn snapshots(reports: &[NodeReport]) -> Finding {
         if log_bytes > LOG_WARN_BYTES.max(LOG_WARN_PER_SNAPSHOT_BYTE.saturating_mul(snapshot_bytes))
         {
             return warn(
-                format!(
-                    "the log of {address} has {} MiB, but its snapshot only {} MiB",
-                    log_bytes / MIB,
-                    snapshot_bytes / MIB
-                ),
+                format!("the log of {address} has grown to {} MiB", log_bytes / MIB),
                 "unless log_segment_bytes is that large, the node takes too few snapshots and its \
                  log will fill the disk; check its log output and its disk, and upgrade or restart it",
             );
