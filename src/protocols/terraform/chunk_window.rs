@@ -24,15 +24,24 @@ const _: () = assert!(TXN_CHUNKS_MAX * PAYLOAD_BYTES_MAX <= TRANSACT_BYTES_MAX);
 const WINDOW_CHUNKS_MIN: usize = 2;
 /// 2 MiB, which are 20 MiB/s at a round trip of 100 ms.
 const WINDOW_CHUNKS_MAX: usize = 32;
-/// The longest commit that counts as quick. It allows a follower two round trips between continents.
-const QUICK_COMMIT_MAX: Duration = Duration::from_millis(400);
+/// A commit counts as quick if it takes at most this much longer than a small read at the leader.
+const QUICK_COMMIT_EXCESS_MAX: Duration = Duration::from_millis(200);
+/// The time of that read is taken to be in this range. The lower end allows for a slow sync. The upper
+/// end is two of the longest round trips that the default timeouts suit; a read takes longer only if
+/// the link is congested.
+const READ_TIME_MIN: Duration = Duration::from_millis(200);
+const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The window of the writes that are in progress. It ends with the last of them, because the link
 /// may be slower by the time of the next write.
 #[derive(Default)]
-pub(super) struct SharedChunkWindow(Mutex<Weak<ChunkWindow>>);
+pub(super) struct SharedChunkWindow {
+    current: Mutex<Weak<ChunkWindow>>,
+    latest_read_time: Mutex<Duration>,
+}
 
 pub(super) struct ChunkWindow {
+    quick_commit_max: Duration,
     /// Held by the writer that is next.
     queue: FifoMutex<()>,
     chunks: watch::Sender<ChunkCounts>,
@@ -50,14 +59,23 @@ pub(super) struct WindowGuard<'a> {
 }
 
 impl SharedChunkWindow {
+    /// Records the duration of a small read at the leader, which shows the distance to it.
+    pub(super) fn record_read_time(&self, read_time: Duration) {
+        *self.latest_read_time.lock().unwrap_or_else(PoisonError::into_inner) = read_time;
+    }
+
     pub(super) fn join(&self) -> Arc<ChunkWindow> {
-        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(window) = current.upgrade() {
             return window;
         }
 
         let chunks = watch::Sender::new(ChunkCounts { allowed: WINDOW_CHUNKS_MIN, in_flight: 0 });
-        let window = Arc::new(ChunkWindow { queue: FifoMutex::default(), chunks });
+        let read_time = *self.latest_read_time.lock().unwrap_or_else(PoisonError::into_inner);
+        let quick_commit_max =
+            read_time.clamp(READ_TIME_MIN, READ_TIME_MAX) + QUICK_COMMIT_EXCESS_MAX;
+        let window =
+            Arc::new(ChunkWindow { quick_commit_max, queue: FifoMutex::default(), chunks });
         *current = Arc::downgrade(&window);
         window
     }
@@ -85,7 +103,7 @@ impl WindowGuard<'_> {
     /// Runs the transaction, and adapts the window to its duration.
     pub(super) async fn run<E>(self, txn: impl Future<Output = Result<(), E>>) -> Result<(), E> {
         let mut txn = pin!(txn);
-        let Ok(result) = timeout(QUICK_COMMIT_MAX, &mut txn).await else {
+        let Ok(result) = timeout(self.window.quick_commit_max, &mut txn).await else {
             self.window.chunks.send_modify(|chunks| {
                 let allowed = chunks.allowed.saturating_sub(self.chunk_count);
                 chunks.allowed = allowed.max(WINDOW_CHUNKS_MIN);
@@ -105,5 +123,26 @@ impl WindowGuard<'_> {
 impl Drop for WindowGuard<'_> {
     fn drop(&mut self) {
         self.window.chunks.send_modify(|chunks| chunks.in_flight -= self.chunk_count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn window_grows_if_commits_are_slow_only_because_of_distance() {
+        for (read_ms, next_chunk_count) in [(1, WINDOW_CHUNKS_MIN), (500, TXN_CHUNKS_MAX)] {
+            let shared = SharedChunkWindow::default();
+            shared.record_read_time(Duration::from_millis(read_ms));
+            let window = shared.join();
+
+            let commit = async {
+                tokio::time::sleep(Duration::from_millis(600)).await;
+                Ok::<(), ()>(())
+            };
+            assert_eq!(window.reserve(TXN_CHUNKS_MAX).await.run(commit).await, Ok(()));
+            assert_eq!(window.reserve(TXN_CHUNKS_MAX).await.chunk_count, next_chunk_count);
+        }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A response can still fail after its status was sent, and Terraform takes an empty body for a
 //! missing state. Each response therefore has a `Content-Length`, by which every client and proxy
-//! detects a truncation. The length is not stored, so the first reader of a version decompresses it
-//! twice. The first pass also finds data that is not a state, in time for an error status.
+//! detects a truncation. The length is not stored, so a read decompresses the state twice. Concurrent
+//! reads share the first pass, which also finds data that is not a state, in time for an error status.
 
 use std::io;
 use std::sync::Arc;

@@ -219,7 +219,11 @@ async fn write(
     let (upload, work) = match receive(backend, id.as_deref(), writer, &mut body).await {
         Ok(received) => received,
         Err(error) => {
-            body.discard_rest().await?;
+            // A client that has stalled needs the first error, which Terraform retries.
+            let discarded = body.discard_rest().await;
+            if error.0.status() != StatusCode::SERVICE_UNAVAILABLE {
+                discarded?;
+            }
             return Err(error);
         }
     };

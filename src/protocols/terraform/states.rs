@@ -18,6 +18,7 @@ use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::gateway::kv::{KeySnapshot, token_of};
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::request::RequestContext;
+use tokio::time::Instant;
 
 use super::chunk_window::SharedChunkWindow;
 use super::chunks::{self, ChunkedState};
@@ -211,7 +212,7 @@ impl Backend<'_> {
             // The payload is not a manifest, but the state itself.
             return Ok(Some(Version::from_chunks(std::slice::from_ref(payload))));
         }
-        Ok(Some(self.transfers.versions.open(names)))
+        Ok(Some(self.transfers.versions.open(names, self.service)))
     }
 
     /// Reads the fencing tokens of the lock and of the stored state. Each version of a state has
@@ -284,7 +285,9 @@ impl Backend<'_> {
         for name in [lock, state] {
             service.permit(&request.caller, Action::Acquire, Scope::Name(name.as_str()))?;
         }
+        let started_at = Instant::now();
         let keys = service.read_keys(request, [lock.clone(), state.clone()].into()).await?;
+        self.transfers.chunk_window.record_read_time(started_at.elapsed());
         self.writer(&keys, id, anonymous).map(drop)
     }
 

@@ -1,13 +1,13 @@
 //! Receives and compresses the states that clients upload, within a bound on their total memory.
 //!
-//! A state is compressed while it arrives, so an upload holds only its compressed chunks. It keeps
-//! them until they are committed, which takes long on a slow link. If the node has no memory for the
-//! next step of an upload, it stops reading that request. It does not reject the request, because
-//! Terraform would give up after three attempts and leave its state unsaved.
+//! After its first megabyte, a state is compressed while it arrives, so an upload holds only its
+//! compressed chunks. It keeps them until they are committed, which takes long on a slow link. If the
+//! node has no memory for the next step of an upload, it stops reading that request. It does not reject
+//! the request, because Terraform would give up after three attempts and leave its state unsaved.
 //!
 //! ```text
 //!  less than one step  needs no more memory than any other request, and never waits
-//!  shared bytes        are taken as the chunks grow, so an announced length reserves nothing
+//!  shared bytes        are taken as the state arrives, so an announced length reserves nothing
 //!  a slot              has room for the largest state, and replaces the upload's shared bytes
 //! ```
 //!
@@ -17,6 +17,7 @@
 //! Clients that send most of a state and then stall could still hold all the memory. While any
 //! upload waits, such a client loses its upload after [`STALL_TIMEOUT`].
 
+use std::mem::take;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -30,13 +31,16 @@ use super::compression::{Compressor, STEP_BYTES};
 use super::error::TerraformError;
 use crate::net::body_reader::BodyReader;
 
-/// Enough for about 25 states of 15 MiB that compress to 5 %.
-pub(super) const SHARED_BYTES: usize = 32 * 1024 * 1024;
+/// Enough for about 55 states of 15 MiB that compress to 5 %.
+pub(super) const SHARED_BYTES: usize = 83 * 1024 * 1024;
 /// Each slot stands for up to 8.5 MiB, so all uploads together hold at most 100 MiB.
-pub(super) const SLOTS: usize = 8;
+pub(super) const SLOTS: usize = 2;
 /// The memory of an upload besides its complete chunks: the compressor, and one step's input and
 /// output.
 pub(super) const WORKING_BYTES: usize = 512 * 1024;
+/// An upload gets its compressor only after this many steps, or at its end. Until then, a slow client
+/// holds only the memory for what it has sent.
+const BUFFERED_STEPS_MAX: usize = 16;
 /// Time in which a client must send one step while other uploads wait for memory. At that rate, it
 /// could not even send 1 MiB within the timeout of a request body.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -77,17 +81,32 @@ impl UploadMemory {
         work: &Work<'_>,
     ) -> Result<Upload<'_>, TerraformError> {
         let mut reservation = Reservation::Nothing;
-        // The first step creates the compressor, so that an upload has none while it waits for that
-        // step.
         let mut compressor: Option<Compressor> = None;
+        let mut buffered_steps = Vec::new();
 
         let mut input = body.read(STEP_BYTES).await?;
-        while input.len() == STEP_BYTES {
-            let chunk_bytes = compressor.as_ref().map_or(0, Compressor::chunk_bytes);
-            self.grow(&mut reservation, WORKING_BYTES + chunk_bytes).await;
+        loop {
+            let is_last = input.len() < STEP_BYTES;
+            if is_last || compressor.is_some() || buffered_steps.len() == BUFFERED_STEPS_MAX {
+                // A step's chunks take no more memory than the input that they replace.
+                if !buffered_steps.is_empty() {
+                    let buffered_bytes = buffered_steps.len() * STEP_BYTES;
+                    self.grow(&mut reservation, WORKING_BYTES + buffered_bytes).await;
+                }
+                for step in take(&mut buffered_steps) {
+                    compressor = Some(compress(work, compressor, step).await?);
+                }
+                if is_last {
+                    break;
+                }
 
-            let step = move || compressor.unwrap_or_else(Compressor::new).push(&input);
-            compressor = Some(work.run_step(step).await?.ok_or_else(too_large)?);
+                let chunk_bytes = compressor.as_ref().map_or(0, Compressor::chunk_bytes);
+                self.grow(&mut reservation, WORKING_BYTES + chunk_bytes).await;
+                compressor = Some(compress(work, compressor, input).await?);
+            } else {
+                buffered_steps.push(input);
+                self.grow(&mut reservation, buffered_steps.len() * STEP_BYTES).await;
+            }
 
             input = tokio::select! {
                 biased;
@@ -108,6 +127,9 @@ impl UploadMemory {
             Reservation::SharedBytes(permit) => permit.num_permits(),
             Reservation::Slot { .. } => return,
         };
+        if total_bytes <= held_bytes {
+            return;
+        }
         let missing_bytes = u32::try_from(total_bytes - held_bytes).unwrap_or(u32::MAX);
 
         let added = if let Ok(permit) = self.shared_bytes.try_acquire_many(missing_bytes) {
@@ -138,6 +160,16 @@ impl UploadMemory {
         // Never fails: `self` owns the sender.
         let _ = self.waiting_uploads.subscribe().wait_for(|count| *count > 0).await;
     }
+}
+
+/// Compresses one step on the work pool. The first step also creates the compressor there.
+async fn compress(
+    work: &Work<'_>,
+    compressor: Option<Compressor>,
+    input: Vec<u8>,
+) -> Result<Compressor, TerraformError> {
+    let step = move || compressor.unwrap_or_else(Compressor::new).push(&input);
+    work.run_step(step).await?.ok_or_else(too_large)
 }
 
 /// Counts an upload as waiting for memory, until it is dropped.

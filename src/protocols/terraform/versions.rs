@@ -4,10 +4,10 @@
 //! Terraform does not retry a response that ends early. The readers of a version therefore share
 //! references to its chunks, which keep them in memory.
 //!
-//! Slow readers could keep any number of old versions that way, so a node retains only
-//! [`RETAINED_CHUNKS_MAX`] chunks, of the versions whose reads started last. The reader of any other
-//! version looks up each chunk when it needs it, and fails if the state has been replaced by then.
-//! The names of chunks are unique to their version, so a reader never mixes two versions.
+//! Slow readers could keep any number of old versions that way. Whenever a read starts, a node
+//! therefore keeps only [`RETAINED_CHUNKS_MAX`] chunks of replaced versions, of those whose reads
+//! started last. The readers of the others fail. The names of chunks are unique to their version, so a
+//! reader never mixes two versions.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -44,7 +44,7 @@ pub(super) struct Version {
 
 impl RetainedVersions {
     /// Returns the version that consists of the chunks with these names.
-    pub(super) fn open(&self, names: Vec<LockName>) -> Arc<Version> {
+    pub(super) fn open(&self, names: Vec<LockName>, service: &Service) -> Arc<Version> {
         let mut queue = lock(&self.0);
         let mut versions: VecDeque<_> = queue.iter().filter_map(Weak::upgrade).collect();
 
@@ -56,14 +56,23 @@ impl RetainedVersions {
         };
         versions.push_back(Arc::clone(&version));
 
-        let mut chunk_count: usize = versions.iter().map(|version| version.chunk_count).sum();
-        while chunk_count > RETAINED_CHUNKS_MAX
-            && let Some(oldest) = versions.pop_front()
-        {
-            lock(&oldest.retained).clear();
-            chunk_count -= oldest.chunk_count;
+        // A current version shares its chunks with the state machine, so it costs nothing.
+        queue.clear();
+        let mut replaced_chunks = 0;
+        for version in versions.iter().rev() {
+            let is_current = version
+                .names
+                .last()
+                .is_some_and(|name| payload_of(service.local_key(name)).is_some());
+            if !is_current {
+                replaced_chunks += version.chunk_count;
+            }
+            if is_current || replaced_chunks <= RETAINED_CHUNKS_MAX {
+                queue.push_front(Arc::downgrade(version));
+            } else {
+                lock(&version.retained).clear();
+            }
         }
-        *queue = versions.iter().map(Arc::downgrade).collect();
         version
     }
 }

@@ -5,7 +5,6 @@ use futures_util::StreamExt as _;
 use oarlock_core::command::{Precondition, Txn, TxnOp};
 use oarlock_core::ids::Payload;
 use oarlock_core::limits::PAYLOAD_BYTES_MAX;
-use oarlock_core::query::KeyView;
 
 use super::super::chunks::COMPRESSED_BYTES_MAX;
 use super::super::compression::STEP_BYTES;
@@ -111,29 +110,30 @@ async fn readers_of_one_version_share_its_retained_chunks() {
 }
 
 #[tokio::test]
-async fn reader_beyond_retained_versions_fails_only_if_its_chunks_are_deleted() {
+async fn reader_of_replaced_version_is_displaced_only_by_other_replaced_versions() {
     let node = node();
     let state = noise(300_000);
     assert_eq!(node.send("POST", NAME, state.clone()).await.0, 200);
     let ((_, early_body), (_, late_body)) =
         (node.start_read("GET").await, node.start_read("GET").await);
-    let manifest = node
-        .0
-        .service
-        .local_key(&LockName::new("terraform-state/prod/network").expect("the name is valid"));
-    let KeyView::Held { payload: manifest, .. } = manifest else { panic!("the state is stored") };
+    assert_eq!(node.send("DELETE", NAME, "").await.0, 200);
 
-    // These versions displace the first from the retained versions, but do not delete its chunks.
+    // Without a write through the backend, the chunks of all these versions stay in the state.
     let largest = zlib(&vec![0; COMPRESSED_BYTES_MAX - 10_000]);
+    let ids = 0..=RETAINED_CHUNKS_MAX * PAYLOAD_BYTES_MAX / COMPRESSED_BYTES_MAX;
     let mut later_reads = Vec::new();
-    for id in 0..=RETAINED_CHUNKS_MAX * PAYLOAD_BYTES_MAX / COMPRESSED_BYTES_MAX {
+    for id in ids.clone() {
         node.store_chunks(id, &largest).await;
         later_reads.push(node.start_read("GET").await);
     }
     assert_reads(early_body, &state).await;
 
-    node.put("terraform-state/prod/network", manifest.as_bytes()).await;
-    assert_eq!(node.send("DELETE", NAME, "").await.0, 200);
+    for id in ids {
+        node.store_chunks(id, &largest).await;
+        assert_eq!(node.send("DELETE", NAME, "").await.0, 200);
+    }
+    assert_eq!(node.send("POST", NAME, state.clone()).await.0, 200);
+    later_reads.push(node.start_read("GET").await);
     let (bytes, is_complete) = read_rest(late_body).await;
     assert!(!is_complete && bytes.len() < state.len() && state.as_bytes().starts_with(&bytes));
 }

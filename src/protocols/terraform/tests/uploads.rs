@@ -1,7 +1,6 @@
 //! Tests of concurrent writes: their memory, and their share of the log.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +16,10 @@ use super::super::compression::STEP_BYTES;
 use super::super::upload::{SHARED_BYTES, SLOTS, STALL_TIMEOUT, WORKING_BYTES};
 use super::*;
 
-/// The number of uploads of a highly compressible state that a node has memory for.
-const UPLOADS_MAX: usize = SHARED_BYTES / WORKING_BYTES + SLOTS;
+/// The number of uploads that a node has memory for, if each has sent one step.
+const STARTED_UPLOADS_MAX: usize = SHARED_BYTES / STEP_BYTES + SLOTS;
+/// The same if each is complete, and compresses well.
+const UPLOADS_MAX: usize = SHARED_BYTES / (WORKING_BYTES + STEP_BYTES) + SLOTS;
 
 fn node_with_commit_delay(delay: Duration) -> (Arc<SingleNode>, Arc<Node>) {
     let replicator = SingleNode::new();
@@ -36,8 +37,6 @@ async fn run_until_idle() {
 #[derive(Default)]
 struct StalledClients {
     resumed: Arc<SetOnce<()>>,
-    /// The number of bodies that the node has read to their end.
-    complete_bodies: Arc<AtomicUsize>,
     writes: Vec<JoinHandle<u16>>,
 }
 
@@ -47,10 +46,8 @@ impl StalledClients {
         let start = Bytes::from(start.to_owned());
         for number in 0..count {
             let resumed = Arc::clone(&clients.resumed);
-            let complete_bodies = Arc::clone(&clients.complete_bodies);
             let end = stream::once(async move {
                 resumed.wait().await;
-                complete_bodies.fetch_add(1, Relaxed);
                 Bytes::from("end")
             });
             let frames = stream::iter([start.clone()]).chain(end).map(Ok::<_, std::io::Error>);
@@ -63,12 +60,8 @@ impl StalledClients {
         clients
     }
 
-    fn resume(&self) {
-        let _ = self.resumed.set(());
-    }
-
     async fn statuses(self) -> Vec<u16> {
-        self.resume();
+        let _ = self.resumed.set(());
         let writes = join_all(self.writes).await;
         writes.into_iter().map(|status| status.expect("the write does not panic")).collect()
     }
@@ -85,25 +78,22 @@ async fn timed_write(node: &Node, name: usize, state: &str) -> Duration {
 async fn upload_over_memory_bound_waits_beyond_body_timeout() {
     // Each upload holds its memory until its commit, so the last ones wait for 36 s.
     let (_, node) = node_with_commit_delay(Duration::from_secs(9));
-    let clients = StalledClients::start(&node, 4 * UPLOADS_MAX + 1, &"0".repeat(STEP_BYTES)).await;
-    clients.resume();
-    run_until_idle().await;
-
-    assert_eq!(clients.complete_bodies.load(Relaxed), UPLOADS_MAX);
-    assert!(clients.statuses().await.iter().all(|status| *status == 200));
+    let state = "0".repeat(STEP_BYTES);
+    let times = join_all((0..=4 * UPLOADS_MAX).map(|name| timed_write(&node, name, &state))).await;
+    assert!(times.iter().max() >= Some(&Duration::from_secs(36 + 9)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn uploads_that_have_used_up_shared_memory_all_finish() {
     let (_, node) = node_with_commit_delay(Duration::ZERO);
-    // Each of them needs more memory after its first chunk.
-    let clients = StalledClients::start(&node, UPLOADS_MAX, &noise(3 * STEP_BYTES)).await;
+    // Each of them needs more memory for its compressor.
+    let clients = StalledClients::start(&node, STARTED_UPLOADS_MAX, &"0".repeat(STEP_BYTES)).await;
     assert!(clients.statuses().await.iter().all(|status| *status == 200));
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_uploads_within_memory_bound_delay_nobody_and_succeed() {
-    for (count, sent_bytes) in [(10 * UPLOADS_MAX, 1_000), (UPLOADS_MAX - 1, STEP_BYTES)] {
+    for (count, sent_bytes) in [(4 * UPLOADS_MAX, 1_000), (2 * UPLOADS_MAX, STEP_BYTES)] {
         let (_, node) = node_with_commit_delay(Duration::ZERO);
         let clients = StalledClients::start(&node, count, &"0".repeat(sent_bytes)).await;
         sleep(2 * STALL_TIMEOUT).await;
@@ -116,7 +106,9 @@ async fn stalled_uploads_within_memory_bound_delay_nobody_and_succeed() {
 #[tokio::test(start_paused = true)]
 async fn stalled_uploads_lose_memory_to_waiting_upload_with_retryable_error() {
     let (_, node) = node_with_commit_delay(Duration::ZERO);
-    let clients = StalledClients::start(&node, UPLOADS_MAX, &"0".repeat(STEP_BYTES)).await;
+    let steps = 16;
+    let count = SHARED_BYTES / (steps * STEP_BYTES) + SLOTS;
+    let clients = StalledClients::start(&node, count, &"0".repeat(steps * STEP_BYTES)).await;
 
     assert_eq!(timed_write(&node, 0, "a small state").await, Duration::ZERO);
     assert!(timed_write(&node, 1, &noise(300_000)).await <= STALL_TIMEOUT);
