@@ -97,7 +97,7 @@ class Case:
             self._wait("a write is acknowledged", lambda: self.load.written_bytes > written_before)
             during()
 
-        # The load has its own time limit for each batch, so the whole volume needs none.
+        # The load has its own time limit for each request, so the whole volume needs none.
         while not writing.done():
             with contextlib.suppress(TimeoutError):
                 writing.exception(timeout=0.25)

@@ -15,13 +15,18 @@ from writers import CaseError, RandomData, Writer
 
 @dataclass
 class Batch:
-    """The requests of one writer that are not yet acknowledged."""
+    """The requests of one writer, and the responses so far.
+
+    A retry starts at the first request without a response. On a slow host, elections can be so frequent
+    that a whole batch never fits between two of them.
+    """
 
     writer: Writer
     data: list[bytes]
     requests: list[bytes]
+    replies: list[Reply] = field(default_factory=list)
     attempts: int = 0
-    created_at: float = field(default_factory=time.monotonic)
+    last_progress_at: float = field(default_factory=time.monotonic)
 
 
 class Load:
@@ -63,7 +68,7 @@ class Load:
         return batch
 
     def _send(self, batch: Batch) -> None:
-        """Sends a batch. If that fails, the writer is left without a connection."""
+        """Sends the rest of a batch. If that fails, the writer is left without a connection."""
         writer = batch.writer
         if batch.attempts > 0:
             self._gateway = self._ready_leader()
@@ -71,39 +76,38 @@ class Load:
         try:
             if writer not in self._connections:
                 self._connections[writer] = writer.connect(self._gateway)
-            self._connections[writer].send(b"".join(batch.requests))
+            self._connections[writer].send(b"".join(batch.requests[len(batch.replies) :]))
         except OSError:
             self._disconnect(writer)
 
     def _finish(self, batch: Batch) -> bool:
         """Reads the responses to a batch. Returns `False` if it must be sent again."""
         try:
-            replies = self._receive(batch)
+            self._receive(batch)
         except OSError as error:
-            if time.monotonic() - batch.created_at > TIMEOUT_S:
+            if time.monotonic() - batch.last_progress_at > TIMEOUT_S:
                 raise CaseError(f"a write has failed for {TIMEOUT_S:.0f} s: {error}") from error
             self._disconnect(batch.writer)
             return False
 
-        batch.writer.acknowledge(batch.data, replies)
+        batch.writer.acknowledge(batch.data, batch.replies)
         self.written_bytes += self._batch_bytes
         return True
 
-    def _receive(self, batch: Batch) -> list[Reply]:
+    def _receive(self, batch: Batch) -> None:
         writer = batch.writer
         connection = self._connections.get(writer)
         if connection is None:
             raise ConnectionError("the batch could not be sent")
 
-        replies = []
-        for _ in batch.requests:
+        while len(batch.replies) < len(batch.requests):
             reply = writer.receive(connection)
             if reply.is_retryable:
                 raise OSError(reply.body[:300])
             if reply.status != 200 and not (batch.attempts > 1 and reply.status in writer.REPEAT_STATUSES):
                 raise CaseError(f"a write was rejected with status {reply.status}: {reply.body[:300]!r}")
-            replies.append(reply)
-        return replies
+            batch.replies.append(reply)
+            batch.last_progress_at = time.monotonic()
 
     def _disconnect(self, writer: Writer) -> None:
         if connection := self._connections.pop(writer, None):
