@@ -245,6 +245,11 @@ impl Process {
         Some(log.durable())
     }
 
+    /// Returns the last entry that the log has reported as synced, also after a fatal error.
+    pub(crate) fn last_synced(&self) -> Option<LogId> {
+        self.host.log.get()?.durable().last
+    }
+
     pub(crate) fn has_state_to_flush(&self) -> bool {
         lock(&self.host.flusher).as_ref().is_some_and(ManualFlusher::has_work)
     }

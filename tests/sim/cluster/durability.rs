@@ -19,7 +19,7 @@ use oarlock_storage::types::LogId;
 use super::{Cluster, Node};
 use crate::host::Machine;
 use crate::net::Acknowledgement;
-use crate::node::RunningNode;
+use crate::node::{Process, RunningNode};
 use crate::trace::lock;
 
 /// A recovery takes too long for every write. It follows each deletion and rename, and this many
@@ -56,7 +56,11 @@ impl Node {
     fn synced_entry(&self) -> Option<LogId> {
         match (self.running(), self.durable()) {
             (Some(_), Some(durable)) => durable.last.max(self.snapshot_end()),
-            (_, durable) => durable.and_then(|log| log.last).max(self.durability.synced_at_stop),
+            // A node can apply one entry and halt at the next within one step.
+            _ => {
+                let last_synced = self.process.as_ref().and_then(Process::last_synced);
+                last_synced.max(self.durability.synced_at_stop)
+            }
         }
     }
 
