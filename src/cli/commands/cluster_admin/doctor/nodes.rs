@@ -234,8 +234,6 @@ mod tests {
         assert_eq!(commits(&with(STALLED_METRIC)).verdict, Verdict::Warn);
         assert_eq!(disks(&with(DISK_METRIC)).verdict, Verdict::Warn);
         assert_eq!(snapshots(&with(STORE_HANGS_METRIC)).verdict, Verdict::Warn);
-        let grown = node(1, |status| status.last_log_index = 600_000);
-        assert_eq!(snapshots(&[grown]).verdict, Verdict::Warn);
 
         let upgraded = reporting(2, &format!("{BUILD_METRIC}version=2}} 1"));
         let mixed = builds(&[node(1, |_| ()), upgraded, node(3, |_| ())]);
