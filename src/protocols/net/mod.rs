@@ -50,6 +50,7 @@ pub(crate) mod owner;
 pub mod protocol;
 pub mod slow_reader;
 pub mod starting;
+pub(crate) mod stopwatch;
 pub mod tcp;
 #[cfg(test)]
 pub(crate) mod test_clients;

@@ -18,7 +18,6 @@ use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::gateway::kv::{KeySnapshot, token_of};
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::request::RequestContext;
-use tokio::time::Instant;
 
 use super::chunk_window::SharedChunkWindow;
 use super::chunks::{self, ChunkedState};
@@ -28,6 +27,7 @@ use super::lock_info::{LockInfo, foreign_holder_info, holder_info, with_credenti
 use super::upload::UploadMemory;
 use super::versions::{RetainedVersions, Version};
 use crate::net::owner::{owner, with_subject};
+use crate::net::stopwatch::timed;
 
 /// TTL of an uploaded chunk until its state is committed.
 const CHUNK_TTL_MS: u64 = 10 * 60 * 1_000;
@@ -285,10 +285,10 @@ impl Backend<'_> {
         for name in [lock, state] {
             service.permit(&request.caller, Action::Acquire, Scope::Name(name.as_str()))?;
         }
-        let started_at = Instant::now();
-        let keys = service.read_keys(request, [lock.clone(), state.clone()].into()).await?;
-        self.transfers.chunk_window.record_read_time(started_at.elapsed());
-        self.writer(&keys, id, anonymous).map(drop)
+        let read = service.read_keys(request, [lock.clone(), state.clone()].into());
+        let (keys, read_time) = timed(read).await;
+        self.transfers.chunk_window.record_read_time(read_time);
+        self.writer(&keys?, id, anonymous).map(drop)
     }
 
     /// Writes a state, if [`Self::writer`] allows it. A rejected write leaves no chunks behind.
