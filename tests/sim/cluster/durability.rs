@@ -54,14 +54,13 @@ impl Node {
 
     /// Returns the last entry that the node reports as synced, in its log or in a snapshot.
     fn synced_entry(&self) -> Option<LogId> {
-        match (self.running(), self.durable()) {
-            (Some(_), Some(durable)) => durable.last.max(self.snapshot_end()),
-            // A node can apply one entry and halt at the next within one step.
-            _ => {
-                let last_synced = self.process.as_ref().and_then(Process::last_synced);
-                last_synced.max(self.durability.synced_at_stop)
-            }
+        if let (Some(_), Some(durable)) = (self.running(), self.durable()) {
+            return durable.last.max(self.snapshot_end());
         }
+
+        // A node can apply one entry and halt at the next within one step.
+        let last_synced = self.process.as_ref().and_then(Process::last_synced);
+        last_synced.max(self.durability.synced_at_stop)
     }
 
     pub(super) fn record_stop(&mut self) {
