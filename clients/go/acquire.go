@@ -19,20 +19,20 @@ const (
 // acquireCall is a whole acquire, which may discard late grants and request the locks again. All its
 // steps share one deadline: the end of its wait, plus the client's timeout.
 type acquireCall struct {
-	*clusterCall
+	nodes   *nodes
+	timeout time.Duration
 	// until is the end of the wait on the lease clock.
 	until time.Duration
 }
 
 func (c *Client) newAcquireCall(spec *lockSpec) *acquireCall {
-	call := c.newCall(c.nodes.bindings.current())
 	now := sinceBoot()
-	return &acquireCall{call, now + minDuration(spec.wait, forever-now)}
+	return &acquireCall{c.nodes, c.timeout, now + min(spec.wait, forever-now)}
 }
 
 // timeLeft returns the time until the deadline, but no more than one request can use.
 func (c *acquireCall) timeLeft() time.Duration {
-	return minDuration(c.until-sinceBoot(), requestWaitMax) + c.timeout
+	return min(c.until-sinceBoot(), requestWaitMax) + c.timeout
 }
 
 // acquisition obtains one grant for an acquireCall. It runs in a separate goroutine with a separate
@@ -89,7 +89,7 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 		}
 		lateGrant = loss
 		// If the TTL or MaxHold is too short for any grant, an unlimited wait must not become a busy loop.
-		sleep(ctx, minDuration(backoffMin, call.timeLeft()))
+		sleep(ctx, min(backoffMin, call.timeLeft()))
 		if ctx.Err() == nil && call.timeLeft() <= 0 {
 			return nil, loss.beforeWork(spec, "use a longer TTL")
 		}
@@ -107,7 +107,7 @@ func (c *Client) acquireError(call *acquireCall, spec *lockSpec, err error, late
 	isBlocked := errors.As(err, &rejection) && (rejection.Type == typeHeld || rejection.Is(ErrWaitTimeout))
 	// The error for another cluster must name that cluster.
 	isTimedOut := (errors.Is(err, ErrUnreachable) || errors.Is(err, ErrUnknown)) && call.timeLeft() <= 0 &&
-		call.foreignReason == ""
+		c.nodes.cluster.lastForeignResponse() == ""
 	if lateGrant != nil && (isBlocked || isTimedOut) {
 		return lateGrant.beforeWork(spec, "use a longer TTL")
 	}
@@ -120,19 +120,19 @@ func (c *Client) releaseLost(ctx context.Context, call *acquireCall, leases []*l
 	released := make(chan error, 1)
 	go func() {
 		limit := time.AfterFunc(call.timeLeft(), func() { released <- nil })
-		c.releaseQuietly(call.binding, leases)
+		c.releaseQuietly(leases)
 		if limit.Stop() {
 			released <- nil
 		}
 	}()
-	_ = resultWithin(ctx, released)
+	_ = c.resultWithin(ctx, released)
 }
 
 // runAcquisition requests the locks until the wait ends. The leases that it returns may already be
 // lost. The error is a *LostError if they had ended before the cluster could report them.
 func (c *Client) runAcquisition(ctx context.Context, call *acquireCall, spec *lockSpec) (*heldLeases, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, spec.cancelled(err)
+		return nil, c.nodes.cluster.explainDeadline(spec.cancelled(err))
 	}
 	a := &acquisition{
 		client: c, spec: spec, call: call, callerCtx: ctx,
@@ -161,7 +161,7 @@ func (c *Client) runAcquisition(ctx context.Context, call *acquireCall, spec *lo
 		a.abandon()
 	}()
 	waitFor(cleaned, cleanupMax)
-	return nil, spec.cancelled(ctx.Err())
+	return nil, c.nodes.cluster.explainDeadline(spec.cancelled(ctx.Err()))
 }
 
 // follow passes queue events to OnWait until the acquisition finishes or ctx is done.
@@ -220,18 +220,16 @@ func (a *acquisition) run() {
 // sendUntilFinal sends requests until one of them has a final result.
 func (a *acquisition) sendUntilFinal() (err error) {
 	for {
-		left := maxDuration(a.call.until-sinceBoot(), 0)
+		left := max(a.call.until-sinceBoot(), 0)
 		if a.spec.wait > 0 {
-			left = maxDuration(left, time.Millisecond)
+			left = max(left, time.Millisecond)
 		}
-		a.held, err = a.send(minDuration(left, requestWaitMax))
+		a.held, err = a.send(min(left, requestWaitMax))
 		var rejection *Refused
 		if !errors.As(err, &rejection) {
 			return err
 		}
 		switch {
-		case rejection.Type == typeWaitTimeout && left > legacyWaitMax && sinceBoot() < a.call.until:
-			// Below feature level 7, a longer wait ends after an hour.
 		case rejection.isEnded() && rejection.How == "released" && a.spec.tick == nil:
 			// The program cancelled the wait by releasing the lease id.
 			return err
@@ -247,19 +245,10 @@ func (a *acquisition) sendUntilFinal() (err error) {
 	}
 }
 
-// send sends one acquire request, which waits in the queues for up to wait. It falls back to the
-// older form of the request if the cluster does not support it.
+// send sends one acquire request, which waits in the queues for up to wait.
 func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
-	requestID := newUUID()
-	reply, err := a.exchange(a.spec.request(wait, requestID), wait)
-	isLegacy := a.request.needsFallback(err)
-	if isLegacy {
-		var older *request
-		if older, err = a.client.legacyAcquire(a.ctx, a.call, *a.spec, wait, requestID); err == nil {
-			reply, err = a.exchange(older, wait)
-		}
-	}
-	if a.spec.tick != nil && a.client.isTickTaken(err, isLegacy) {
+	reply, err := a.exchange(a.spec.request(wait, newUUID()), wait)
+	if a.spec.tick != nil && a.client.isTickTaken(err) {
 		return nil, errTickTaken
 	}
 	if err != nil {
@@ -269,7 +258,7 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 	if err != nil {
 		return nil, err
 	}
-	held := newHeldLeases(a.callerCtx, a.client, a.call.binding, a.spec, leases)
+	held := newHeldLeases(a.callerCtx, a.client, a.spec, leases)
 	ctx, cancel := context.WithTimeout(a.ctx, a.call.timeLeft())
 	defer cancel()
 	held.confirm(ctx)
@@ -285,7 +274,7 @@ func (a *acquisition) exchange(request *request, wait time.Duration) (*reply, er
 	ctx, cancel := context.WithTimeout(a.ctx, a.call.timeLeft())
 	defer cancel()
 	if wait > 0 {
-		return a.call.wait(ctx, request, a.recordEvent)
+		return a.client.nodes.wait(ctx, request, a.recordEvent)
 	}
 	return a.call.tryAcquire(ctx, a.spec, request, a.releaseLate)
 }
@@ -295,7 +284,7 @@ func (a *acquisition) exchange(request *request, wait time.Duration) (*reply, er
 func (c *acquireCall) tryAcquire(
 	ctx context.Context, spec *lockSpec, request *request, late func(*reply),
 ) (*reply, error) {
-	reply, err := c.send(ctx, request, c.nodes.hedgeDelay, late)
+	reply, err := c.nodes.send(ctx, request, c.nodes.hedgeDelay, late)
 	var rejection *Refused
 	isRejected := errors.As(err, &rejection) && rejection.isUnavailable()
 	if !isRejected || request.sends.Load() < 2 {
@@ -303,7 +292,7 @@ func (c *acquireCall) tryAcquire(
 	}
 	// The cluster does not record an immediate rejection for deduplication. A slow node could
 	// forward its copy after the lock has become free, and acquire it without anyone knowing.
-	reply, err = c.send(ctx, request.withShortestWait(), c.nodes.hedgeDelay, late)
+	reply, err = c.nodes.send(ctx, request.withShortestWait(), c.nodes.hedgeDelay, late)
 	switch {
 	case err == nil:
 		return reply, nil
@@ -349,9 +338,9 @@ func (a *acquisition) abandon() {
 	case !errors.Is(a.err, ErrUnknown):
 		// Nothing was sent, or the cluster rejected the request.
 	case len(a.leaseIDs) == len(a.spec.claims) && !a.spec.acquireOptions.Any:
-		a.client.releaseQuietly(a.call.binding, queuedLeases(a.leaseIDs))
+		a.client.releaseQuietly(queuedLeases(a.leaseIDs))
 	default:
-		a.client.releaseQuietly(a.call.binding, a.find())
+		a.client.releaseQuietly(a.find())
 	}
 }
 
@@ -359,18 +348,17 @@ func (a *acquisition) abandon() {
 // It resends the request with the same id, for which the cluster returns the existing leases. That
 // also prevents a delayed copy from acquiring a lock later.
 func (a *acquisition) find() []*lease {
-	call := a.client.newCall(a.call.binding)
 	ctx, stop := context.WithTimeout(context.Background(), a.client.timeout)
 	defer stop()
 	const warning = "lock %s may stay held until its TTL expires, because the cleanup of an acquire failed: %v"
-	free, err := call.admit(ctx, classRelease)
+	free, err := a.client.nodes.admit(ctx, classRelease)
 	if err != nil {
 		a.client.warn(warning, a.spec.names(), err)
 		return nil
 	}
 	defer free()
 	leaseIDs := map[string]string{}
-	reply, err := call.wait(ctx, a.request.withShortestWait(), func(event queueEvent) {
+	reply, err := a.client.nodes.wait(ctx, a.request.withShortestWait(), func(event queueEvent) {
 		leaseIDs[event.Lock] = event.LeaseID
 		if len(leaseIDs) == len(a.spec.claims) {
 			stop()
@@ -391,10 +379,7 @@ func (a *acquisition) find() []*lease {
 func queuedLeases(leaseIDs map[string]string) []*lease {
 	var leases []*lease
 	for name, id := range leaseIDs {
-		// Nodes of the first release do not send a lease id with a queue event.
-		if id != "" {
-			leases = append(leases, &lease{Lock: name, LeaseID: id})
-		}
+		leases = append(leases, &lease{Lock: name, LeaseID: id})
 	}
 	return leases
 }
@@ -410,14 +395,14 @@ func (a *acquisition) releaseLate(late *reply) {
 // to expire, because the cluster would record its release as a successful run.
 func (a *acquisition) releaseUnused(leases []*lease) {
 	if a.spec.tick == nil {
-		a.client.releaseQuietly(a.call.binding, leases)
+		a.client.releaseQuietly(leases)
 	}
 }
 
 // releaseQuietly releases held leases and cancels queued ones. It logs errors, because the caller
 // never sees the result.
-func (c *Client) releaseQuietly(binding *binding, leases []*lease) {
-	err := c.releaseAll(binding, leases, c.timeout)
+func (c *Client) releaseQuietly(leases []*lease) {
+	err := c.releaseAll(leases, c.timeout)
 	// A rejection means that the lease had already ended.
 	if err != nil && !errors.As(err, new(*Refused)) {
 		c.warn("lock %s may stay held until its TTL expires, because its release failed: %v", namesOf(leases), err)
@@ -425,18 +410,17 @@ func (c *Client) releaseQuietly(binding *binding, leases []*lease) {
 }
 
 // releaseAll releases leases concurrently, within limit.
-func (c *Client) releaseAll(binding *binding, leases []*lease, limit time.Duration) error {
+func (c *Client) releaseAll(leases []*lease, limit time.Duration) error {
 	// The release of a short lease has a short deadline, which must leave time for a retry.
-	hedgeDelay := minDuration(c.nodes.hedgeDelay, limit/hedgesPerTimeout)
+	hedgeDelay := min(c.nodes.hedgeDelay, limit/hedgesPerTimeout)
 	results := make(chan error, len(leases))
 	for _, one := range leases {
 		request := newRequest("DELETE", "/v1/leases/"+one.LeaseID, "released", nil)
 		request.class = classRelease
 		go func() {
-			call := c.newCall(binding)
 			ctx, cancel := context.WithTimeout(context.Background(), limit)
 			defer cancel()
-			_, err := call.send(ctx, request, hedgeDelay, nil)
+			_, err := c.nodes.send(ctx, request, hedgeDelay, nil)
 			results <- err
 		}()
 	}

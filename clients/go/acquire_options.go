@@ -8,8 +8,7 @@ const (
 	priorityMax            = 9
 )
 
-// acquireOptions is the JSON form of the options for the coordination of deployments. They require
-// release 0.2 or later on all nodes.
+// acquireOptions is the JSON form of the options for the coordination of deployments.
 type acquireOptions struct {
 	Build     *uint64 `json:"build,omitempty"`
 	Pipeline  *string `json:"pipeline,omitempty"`
@@ -29,8 +28,7 @@ func Reason(reason string) LockOption { return Metadata(map[string]string{"reaso
 // build is granted after it. Those requests get a Refused with the Type "superseded".
 func Build(number uint64) LockOption { return func(s *lockSpec) { s.acquireOptions.Build = &number } }
 
-// Pipeline names the pipeline that the Build belongs to. Only builds of one pipeline are compared. A
-// cluster below feature level 8 rejects it.
+// Pipeline names the pipeline that the Build belongs to. Only builds of one pipeline are compared.
 func Pipeline(name string) LockOption {
 	return func(s *lockSpec) { s.text("Pipeline", name); s.acquireOptions.Pipeline = &name }
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"slices"
 	"sort"
 	"strings"
 	"sync"
@@ -81,7 +82,7 @@ func (r *route) inOrder(found []string) []string {
 	var failed []string
 	ranks := map[string]int{}
 	for _, address := range r.failed {
-		if contains(found, address) {
+		if slices.Contains(found, address) {
 			failed = append(failed, address)
 			ranks[address] = len(failed)
 		}

@@ -40,17 +40,9 @@ type request struct {
 	// atMostOnce is true if the request is not idempotent, and must not be retried once it was
 	// sent.
 	atMostOnce bool
-	// hasFallback is true if the request needs feature level 7 and has an older form in legacy.go.
-	// "not-upgraded" from an older cluster is then returned to the caller instead of being retried.
-	hasFallback bool
-	// hasPipeline is true for an acquire with the option Pipeline, which needs feature level 8.
-	hasPipeline bool
 	// wait is how long an acquire waits in the cluster's queue. waitsUntil is the end of its caller's
 	// whole wait on the lease clock, or 0 if the caller does not wait.
 	wait, waitsUntil time.Duration
-	// replacesWait is true if the request continues a named holder's wait, whose connection has just
-	// been closed.
-	replacesWait bool
 	// isLeaseRenewal selects retries at a steady pace, and until the very deadline: even the last one
 	// can save a lock.
 	isLeaseRenewal bool
@@ -92,8 +84,8 @@ type attemptError struct {
 	why string
 	// isWrongEndpoint is true if the response is not from a node, and no node has ever responded.
 	isWrongEndpoint bool
-	// mismatch is set if the response came from a node of another cluster.
-	mismatch *clusterMismatch
+	// isForeign is true if the response came from a node of another cluster.
+	isForeign bool
 	// notApplied is true if the request was definitely not applied, even if it was sent.
 	notApplied bool
 	// certRejected is true if the node rejected the client certificate.
@@ -102,8 +94,6 @@ type attemptError struct {
 	isStarting bool
 	// isCanceled is true if the caller ended an open stream, which is no failure of the node.
 	isCanceled bool
-	// isInterrupted is true if the client ended the attempt before a response, for example at a timeout.
-	isInterrupted bool
 	// isOutOfDescriptors is true if this process could not open a socket.
 	isOutOfDescriptors bool
 }
@@ -122,12 +112,9 @@ func failureOf(err error) attemptError {
 // attempt is one attempt to send a request to one node, after a backoff.
 type attempt struct {
 	nodes    *nodes
-	binding  *binding
 	request  *request
 	endpoint string
-	// The backoff starts at createdAt.
-	createdAt time.Time
-	backoff   time.Duration
+	backoff  time.Duration
 	// bypassesPool sends the request on a new connection, and leaves the pooled ones to other calls.
 	bypassesPool bool
 	// ctx is done when a hedged attempt has finished or was canceled.
@@ -144,8 +131,6 @@ type attempt struct {
 	// hasResponse is true if a response has arrived, with any status. That of another cluster does
 	// not count.
 	hasResponse atomic.Bool
-	// isFinished is true once the binding's rejection streak reflects the result.
-	isFinished atomic.Bool
 	// isAvoided is true once the failure of this attempt has been recorded for its address.
 	isAvoided atomic.Bool
 	// sentAt is the send time on the lease clock.
@@ -164,11 +149,6 @@ func (t *attempt) isAmbiguous() bool { return t.isLastAmbiguous.Load() || t.isEa
 // never contacted, and does not count.
 func (t *attempt) isUnresponsive() bool {
 	return !t.hasResponse.Load() && t.nodes.resolver.hasAddress(t.endpoint)
-}
-
-// isSilent reports whether the attempt has been running for about a second without a result.
-func (t *attempt) isSilent() bool {
-	return !t.isFinished.Load() && time.Since(t.createdAt)-t.backoff >= minDuration(t.nodes.hedgeDelay, hedgeDelayMax)
 }
 
 // recordAmbiguity records whether a failed copy may have been applied, before the next copy is sent.
@@ -221,8 +201,6 @@ func (t *attempt) withCredentials(send func() (*reply, error)) (*reply, error) {
 
 func (t *attempt) finish(reply *reply, err error) {
 	t.reply, t.err = reply, err
-	t.binding.streak.record(t)
-	t.isFinished.Store(true)
 	if !mayBeApplied(err) {
 		t.isLastAmbiguous.Store(false)
 	}
@@ -257,7 +235,7 @@ func (t *attempt) exchange(ctx context.Context) (*reply, error) {
 
 // roundTrip writes the request, and returns the response with its body unread.
 func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response, error) {
-	if reason := t.binding.endReason(); reason != nil {
+	if reason := t.nodes.closedError(); reason != nil {
 		return nil, &attemptError{why: unprefixed(reason), notApplied: true}
 	}
 	t.identity = t.nodes.credentials.get()
@@ -276,7 +254,7 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 	httpRequest.Header.Set("Accept", accept)
 	httpRequest.Header.Set("Content-Type", "application/json")
 	httpRequest.Header.Set("User-Agent", "oarlock-go")
-	if id := t.binding.clusterID(); id != "" {
+	if id := t.nodes.cluster.currentID(); id != "" {
 		httpRequest.Header.Set(clusterHeader, id)
 	}
 	if t.identity.token != "" {
@@ -289,19 +267,16 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 	}
 	response, err := t.transmit(httpRequest)
 	if err != nil {
-		return nil, t.classify(ctx, err)
+		return nil, t.classify(err)
 	}
-	if mismatch, notApplied := t.binding.check(response); mismatch != nil {
+	if foreign := t.nodes.cluster.check(t.endpoint, response); foreign != nil {
 		// This closes the connection. If it has already returned to the pool, nodes.avoid does.
 		response.Body.Close()
-		if notApplied {
+		if foreign.notApplied {
 			t.request.sends.Add(-1)
 		}
-		why := t.endpoint + ": " + mismatch.attemptReason()
-		return nil, &attemptError{why: why, mismatch: mismatch, notApplied: notApplied}
+		return nil, foreign
 	}
-	// The attempt of a stream finishes much later.
-	t.binding.streak.end()
 	t.hasResponse.Store(true)
 	return response, nil
 }
@@ -309,7 +284,7 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 // recordAcceptance records that a node has accepted the request. Every request of this client goes
 // to a path under /v1/, where nodes check the token.
 func (t *attempt) recordAcceptance() {
-	t.binding.hasReachedNode.Store(true)
+	t.nodes.cluster.recordResponse()
 	t.nodes.credentials.tokens.onAccepted(t.identity.numberedToken())
 }
 
@@ -391,19 +366,20 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(body, &fields) == nil {
 		if _, ok := fields[t.request.expects]; ok && status >= 200 && status < 300 {
-			t.binding.quorumHint.recordResponse(status, "")
+			t.nodes.cluster.recordResponse()
+			t.nodes.quorumHint.recordResponse(status, "")
 			return &reply{body, time.Duration(t.sentAt.Load())}, nil
 		}
 		if fields["type"] != nil && fields["outcome"] != nil && status >= 400 {
 			rejection := parseRejection(body)
-			t.binding.hasReachedNode.Store(true)
-			t.binding.quorumHint.recordResponse(status, rejection.Type)
+			t.nodes.cluster.recordResponse()
+			t.nodes.quorumHint.recordResponse(status, rejection.Type)
 			if rejection.authError() == jwtKeyPending {
 				// The fetch can take longer than a short TTL, so the retry must not wait for it.
 				// That also applies if the client has got a newer JWT of the same key meanwhile.
 				t.nodes.credentials.fallBack(t.nodes.credentials.get())
 			}
-			if (status == http.StatusRequestTimeout || status >= 500) && !t.request.isUnsupported(rejection) {
+			if status == http.StatusRequestTimeout || status >= 500 {
 				return nil, &attemptError{
 					why:        fmt.Sprintf("%s: %s", t.endpoint, rejection.Detail),
 					notApplied: rejection.Outcome == "not_done",
@@ -437,7 +413,7 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 // endpoint is probably wrong. Later, a gateway is probably restarting, and may have forwarded the
 // request.
 func (t *attempt) notFromNode(why string) error {
-	isFirstContact := !t.binding.hasReachedNode.Load()
+	isFirstContact := !t.nodes.cluster.hasReachedNode.Load()
 	return &attemptError{why: t.endpoint + ": " + why, isWrongEndpoint: isFirstContact, notApplied: isFirstContact}
 }
 
@@ -445,13 +421,6 @@ func (t *attempt) notFromNode(why string) error {
 // the credentials.
 func (t *attempt) proxyRejected() error {
 	return t.notFromNode("proxy authentication failed; set the user and password in Proxy or OARLOCK_PROXY")
-}
-
-func min(a, b int) int {
-	if a < b {
-		return a
-	}
-	return b
 }
 
 // certificateAdvice lists the TLS alerts for a rejected client certificate, with advice for each.
@@ -465,7 +434,7 @@ var certificateAdvice = []struct{ alert, help string }{
 }
 
 // classify converts a transport error to an error with advice for the user.
-func (t *attempt) classify(ctx context.Context, err error) error {
+func (t *attempt) classify(err error) error {
 	var settings *clientError
 	if errors.As(err, &settings) {
 		return err
@@ -480,7 +449,7 @@ func (t *attempt) classify(ctx context.Context, err error) error {
 		}
 	}
 	var record tls.RecordHeaderError
-	failure := &attemptError{isInterrupted: isOver(ctx)}
+	failure := &attemptError{}
 	switch {
 	case isOutOfDescriptors(err) || strings.Contains(text, "too many open files"):
 		// The resolver reports only the message.
@@ -502,10 +471,4 @@ func (t *attempt) classify(ctx context.Context, err error) error {
 	}
 	failure.why = fmt.Sprintf("%s: %s", t.endpoint, text)
 	return failure
-}
-
-// isOver reports whether ctx is done, or is about to be because its deadline has passed.
-func isOver(ctx context.Context) bool {
-	deadline, hasDeadline := ctx.Deadline()
-	return ctx.Err() != nil || hasDeadline && !time.Now().Before(deadline)
 }

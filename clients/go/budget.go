@@ -31,14 +31,7 @@ func watchesMax() int { return descriptorShare(8, 8, 4096) }
 
 // descriptorShare returns a fraction of the soft descriptor limit, within bounds.
 func descriptorShare(divisor, low, high uint64) int {
-	share := descriptorLimit() / divisor
-	switch {
-	case share < low:
-		return int(low)
-	case share > high:
-		return int(high)
-	}
-	return int(share)
+	return int(min(max(descriptorLimit()/divisor, low), high))
 }
 
 // semaphore limits concurrency. Goroutines get its slots in order of arrival.
@@ -47,8 +40,8 @@ type semaphore chan struct{}
 func (s semaphore) release() { <-s }
 
 // admit waits for a slot in the budget of a class, and returns the function that frees it.
-func (c *clusterCall) admit(ctx context.Context, class requestClass) (func(), error) {
-	slots := c.nodes.budgets[class]
+func (n *nodes) admit(ctx context.Context, class requestClass) (func(), error) {
+	slots := n.budgets[class]
 	select {
 	case slots <- struct{}{}:
 		return slots.release, nil
@@ -58,13 +51,12 @@ func (c *clusterCall) admit(ctx context.Context, class requestClass) (func(), er
 	select {
 	case slots <- struct{}{}:
 		return slots.release, nil
-	case <-c.binding.ctx.Done():
+	case <-n.open.Done():
 	case <-ctx.Done():
-		c.changeClusterIfReplaced(nil)
 	}
-	if reason := c.endReason(); reason != nil {
+	if reason := n.closedError(); reason != nil {
 		return nil, reason
 	}
-	return nil, errorf(ErrUnreachable, "request was not sent before its deadline (%d of at most %d "+
-		"similar requests are in flight); check that the nodes respond, or raise Timeout", len(slots), cap(slots))
+	return nil, n.cluster.explainError(errorf(ErrUnreachable, "request was not sent before its deadline (%d of at most %d "+
+		"similar requests are in flight); check that the nodes respond, or raise Timeout", len(slots), cap(slots)))
 }

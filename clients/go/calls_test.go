@@ -157,8 +157,7 @@ func TestNoAttemptStartsAfterTheCallHasEnded(t *testing.T) {
 	ended, end := context.WithCancel(ctx)
 	end()
 	client := newClient(t, node.endpoint)
-	call := client.newCall(client.nodes.bindings.current())
-	late := call.newAttempt(newRequest("POST", "/v1/locks/a", "token", nil), node.endpoint)
+	late := client.nodes.newAttempt(newRequest("POST", "/v1/locks/a", "token", nil), node.endpoint)
 	late.backoff = time.Second
 	late.run(ended, ctx)
 	if late.err == nil || node.connected() > 0 {
@@ -193,7 +192,7 @@ func TestHedgedRejectionIsMadeFinal(t *testing.T) {
 func Test429AfterAnAmbiguousAttemptIsAnUnknownOutcome(t *testing.T) {
 	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
 		for _, failure := range []responder{nil, cut} {
-			failure, rejection := failure, rejects(problem("no", 429))
+			rejection := rejects(problem("no", 429))
 			bad, good := newNode(t, func(*received) responder { return failure }), newNode(t, func(*received) responder { return rejection })
 			newHasty := func() *Client {
 				client := newClient(t, bad.endpoint, good.endpoint)
@@ -326,7 +325,6 @@ func TestProxyErrorIsAnUnknownOutcome(t *testing.T) {
 			handlers = append(handlers, sends(status, "text/html", "<html>"))
 		}
 		for _, handler := range handlers {
-			handler := handler
 			client := newClient(t, newNode(t, func(*received) responder { return handler }).endpoint)
 			client.timeout = timeout
 			_, err := client.Lock(ctx, "a")

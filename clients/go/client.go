@@ -18,9 +18,8 @@ import (
 // connections.
 //
 // A client uses only the cluster that it reaches first, or the one in Options.Cluster, and follows
-// it through a restore. If all endpoints have belonged to one other cluster for a whole timeout, all
-// calls, locks and watchers end, and later calls use the new cluster. With Options.Cluster, later calls
-// use that ID instead; if the client still has that ID, only the calls that reach the timeout fail.
+// it through a restore. If the cluster is replaced in any other way, calls fail as if it were
+// unreachable, and the program must be restarted.
 type Client struct {
 	nodes *nodes
 	// endpointsKey identifies the cluster among the clients of this process.
@@ -69,7 +68,7 @@ func newWithVariables(options Options, variable func(string) string) (*Client, e
 	if client.timeout == 0 {
 		client.timeout = defaultTimeout
 	}
-	client.nodes.hedgeDelay = minDuration(hedgeDelayFirst, client.timeout/hedgesPerTimeout)
+	client.nodes.hedgeDelay = min(hedgeDelayFirst, client.timeout/hedgesPerTimeout)
 	if client.log == nil {
 		client.log = log.Default()
 	}
@@ -157,14 +156,13 @@ func (c *Client) Do(
 }
 
 // call sends a request that needs no cleanup, within the client's timeout, and decodes the reply.
-func (c *Client) call(ctx context.Context, binding *binding, request *request, into any) error {
-	call := c.newCall(binding)
+func (c *Client) call(ctx context.Context, request *request, into any) error {
 	limited, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	reply, err := call.send(limited, request, c.nodes.hedgeDelay, nil)
+	reply, err := c.nodes.send(limited, request, c.nodes.hedgeDelay, nil)
 	if err != nil {
 		if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
-			return ctx.Err()
+			return c.nodes.cluster.explainDeadline(ctx.Err())
 		}
 		return err
 	}
@@ -173,10 +171,6 @@ func (c *Client) call(ctx context.Context, binding *binding, request *request, i
 
 // Inspect returns the holders and waiters of a lock.
 func (c *Client) Inspect(ctx context.Context, name string) (*LockState, error) {
-	return c.inspect(ctx, c.nodes.bindings.current(), name)
-}
-
-func (c *Client) inspect(ctx context.Context, binding *binding, name string) (*LockState, error) {
 	claim := Claim{Name: name}
 	if err := claim.check(); err != nil {
 		return nil, err
@@ -185,7 +179,7 @@ func (c *Client) inspect(ctx context.Context, binding *binding, name string) (*L
 	if problem := validate.Name(name); problem != nil {
 		return state, rejectionOf(problem)
 	}
-	return state, c.call(ctx, binding, newRequest("GET", lockPath(name), "lock", nil), state)
+	return state, c.call(ctx, newRequest("GET", lockPath(name), "lock", nil), state)
 }
 
 // List returns the locks whose names start with prefix.
@@ -194,14 +188,13 @@ func (c *Client) List(ctx context.Context, prefix string) ([]LockState, error) {
 		return nil, rejectionOf(problem)
 	}
 	var all []LockState
-	binding := c.nodes.bindings.current()
 	query := url.Values{"prefix": {prefix}, "limit": {"1000"}}
 	for {
 		var page struct {
 			Locks  []LockState
 			Cursor *string
 		}
-		if err := c.call(ctx, binding, newRequest("GET", "/v1/locks?"+query.Encode(), "locks", nil), &page); err != nil {
+		if err := c.call(ctx, newRequest("GET", "/v1/locks?"+query.Encode(), "locks", nil), &page); err != nil {
 			return nil, err
 		}
 		all = append(all, page.Locks...)
@@ -248,13 +241,13 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 		query.Set("token", strconv.FormatUint(force.Token, 10))
 	}
 	if force.LockDelay != 0 {
-		query.Set("lock_delay_ms", strconv.FormatInt(maxDuration(force.LockDelay, 0).Milliseconds(), 10))
+		query.Set("lock_delay_ms", strconv.FormatInt(max(force.LockDelay, 0).Milliseconds(), 10))
 	}
 	request := newRequest("DELETE", lockPath(name)+"?"+query.Encode(), "released", nil)
 	// Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
 	request.atMostOnce = force.All
 	var taken struct{ Released []struct{ Token uint64 } }
-	if err := c.call(ctx, c.nodes.bindings.current(), request, &taken); err != nil {
+	if err := c.call(ctx, request, &taken); err != nil {
 		return nil, err
 	}
 	tokens := make([]uint64, len(taken.Released))
@@ -266,15 +259,14 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 
 // Status returns the cluster status as one node reports it, preferring a node that is ready.
 func (c *Client) Status(ctx context.Context) (*ClusterState, error) {
-	call := c.newCall(c.nodes.bindings.current())
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	request := newRequest("GET", "/v1/cluster", "members", nil)
-	replies, err := call.each(ctx, request)
-	if errors.Is(err, ErrUnreachable) && call.foreignReason != "" {
-		// Another address of a name may lead to the client's cluster, or the cluster was replaced.
+	replies, err := c.nodes.each(ctx, request)
+	if errors.Is(err, ErrUnreachable) && c.nodes.cluster.lastForeignResponse() != "" {
+		// Another address of a name may lead to the client's cluster.
 		replies = make([]*reply, 1)
-		replies[0], err = call.send(ctx, request, c.nodes.hedgeDelay, nil)
+		replies[0], err = c.nodes.send(ctx, request, c.nodes.hedgeDelay, nil)
 	}
 	if err != nil {
 		return nil, err

@@ -2,9 +2,8 @@ package oarlock
 
 import (
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"math"
+	"math/rand/v2"
 	"time"
 )
 
@@ -41,7 +40,7 @@ func sleepUntil(ctx context.Context, moment func() time.Duration) bool {
 		if left <= 0 {
 			return ctx.Err() == nil
 		}
-		if !sleep(ctx, minDuration(left, checkInterval)) {
+		if !sleep(ctx, min(left, checkInterval)) {
 			return false
 		}
 	}
@@ -66,25 +65,5 @@ func sleep(ctx context.Context, span time.Duration) bool {
 // jitter returns a random duration between from*span and span, so that clients that failed together
 // do not retry together.
 func jitter(span time.Duration, from float64) time.Duration {
-	var bytes [4]byte
-	// Without a source of randomness, the full duration will do.
-	if _, err := rand.Read(bytes[:]); err != nil {
-		return span
-	}
-	chance := float64(binary.LittleEndian.Uint32(bytes[:])) / math.MaxUint32
-	return time.Duration(float64(span) * (from + (1-from)*chance))
-}
-
-func minDuration(a, b time.Duration) time.Duration {
-	if a < b {
-		return a
-	}
-	return b
-}
-
-func maxDuration(a, b time.Duration) time.Duration {
-	if a > b {
-		return a
-	}
-	return b
+	return time.Duration(float64(span) * (from + (1-from)*rand.Float64()))
 }

@@ -1,6 +1,9 @@
 package oarlock
 
-import "runtime"
+import (
+	"context"
+	"runtime"
+)
 
 // Close closes the client's connections and stops its background work. Calls in progress, watchers
 // and later calls fail with ErrClosed, or with ErrUnknown if their request may have been applied.
@@ -11,12 +14,30 @@ import "runtime"
 // Close always returns nil, and calling it twice is harmless. Without Close, the connections are
 // closed when the client is garbage-collected, or after they have been idle for a minute.
 func (c *Client) Close() error {
-	c.nodes.bindings.close()
+	c.nodes.close()
 	c.nodes.poolGuard.closePools()
 	if idToken := c.nodes.credentials.idToken; idToken != nil {
 		idToken.stop()
 	}
 	return nil
+}
+
+// closedError returns nil until the client is closed.
+func (n *nodes) closedError() error {
+	if n.open.Err() == nil {
+		return nil
+	}
+	return errorf(ErrClosed, "the client was closed")
+}
+
+// untilClosed returns a child of ctx that is also done when the client is closed.
+func (n *nodes) untilClosed(ctx context.Context) (context.Context, context.CancelFunc) {
+	limited, cancel := context.WithCancel(ctx)
+	stop := context.AfterFunc(n.open, cancel)
+	return limited, func() {
+		stop()
+		cancel()
+	}
 }
 
 // poolGuard closes the idle connections of a client that was dropped without Close. Their goroutines

@@ -17,11 +17,7 @@ func (c *Client) Campaign(ctx context.Context, name string, options ...LockOptio
 
 // Leader returns the current leader of an election, or nil if there is none.
 func (c *Client) Leader(ctx context.Context, name string) (*Holder, error) {
-	return c.leader(ctx, c.nodes.bindings.current(), name)
-}
-
-func (c *Client) leader(ctx context.Context, binding *binding, name string) (*Holder, error) {
-	state, err := c.inspect(ctx, binding, name)
+	state, err := c.Inspect(ctx, name)
 	if err != nil || len(state.Holders) == 0 {
 		return nil, err
 	}
@@ -56,12 +52,11 @@ func (c *Client) Observe(ctx context.Context, name string) (*Observer, error) {
 
 // Next returns the current leader on the first call, and then waits for each change. The result is
 // nil if there is no leader. A short-lived leader may be skipped, but never the latest one. After an
-// ErrUnreachable, Next may be called again. If the client changes its cluster, the observer ends as a
-// Watcher does.
+// ErrUnreachable, Next may be called again.
 func (o *Observer) Next() (*Holder, error) {
 	for {
 		if !o.isCurrent {
-			leader, err := o.watcher.client.leader(o.watcher.ctx, o.watcher.binding, o.watcher.prefix)
+			leader, err := o.watcher.client.Leader(o.watcher.ctx, o.watcher.prefix)
 			if err != nil {
 				return nil, o.watcher.explain(err)
 			}

@@ -3,16 +3,12 @@ package oarlock
 import (
 	"context"
 	"errors"
+	"slices"
 	"sort"
 	"time"
 )
 
 const holderTTLMax = 366 * 24 * time.Hour
-
-// resendAfter is the interval at which a wait of more than an hour is resent. A new request of the
-// same holder keeps the queue position at every feature level, so no fallback is needed. Tests
-// shorten it.
-var resendAfter = legacyWaitMax / 2
 
 // NamedHolder is a named holder, whose locks outlive this process. All clients with the same holder
 // name and the same access token or certificate act as one holder. Its locks are held until they
@@ -93,12 +89,12 @@ func (h *NamedHolder) Acquire(
 		case errors.As(err, &rejection) && rejection.isExpired():
 			lateGrant = rejection.loss(lock, spec.names())
 		case rejection == nil && ctx.Err() != nil:
-			return nil, spec.cancelled(ctx.Err())
+			return nil, h.client.nodes.cluster.explainDeadline(spec.cancelled(ctx.Err()))
 		default:
 			return nil, h.client.acquireError(call, spec, err, lateGrant)
 		}
 		// The next request restarts the holder's TTL, or acquires the lock again if it has expired.
-		sleep(ctx, minDuration(backoffMin, call.timeLeft()))
+		sleep(ctx, min(backoffMin, call.timeLeft()))
 		if call.timeLeft() <= 0 {
 			return nil, lateGrant.beforeWork(spec, "use a longer TTL")
 		}
@@ -137,32 +133,20 @@ func (h *NamedHolder) send(ctx context.Context, call *acquireCall, spec *lockSpe
 
 // wait waits in the cluster's queue until the call's wait ends.
 func (h *NamedHolder) wait(ctx context.Context, call *acquireCall, spec *lockSpec) (*reply, error) {
-	waitMax, interval := legacyWaitMax, resendAfter
-	if jwt.MatchString(h.client.nodes.credentials.get().token) {
-		// JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
-		waitMax, interval = requestWaitMax, requestWaitMax/2
-	}
-	replacesWait := false
 	for {
-		left := maxDuration(call.until-sinceBoot(), time.Millisecond)
-		limit := interval
-		if left <= waitMax {
-			limit = call.timeLeft()
-		}
-		limited, cancel := context.WithTimeout(ctx, limit)
-		request := spec.request(minDuration(left, waitMax), newUUID())
-		request.waitsUntil, request.replacesWait = call.until, replacesWait
-		reply, err := call.wait(limited, request, spec.report)
-		isDue := left > waitMax && limited.Err() != nil
+		left := max(call.until-sinceBoot(), time.Millisecond)
+		limited, cancel := context.WithTimeout(ctx, call.timeLeft())
+		request := spec.request(min(left, requestWaitMax), newUUID())
+		request.waitsUntil = call.until
+		reply, err := h.client.nodes.wait(limited, request, spec.report)
 		cancel()
 		var rejection *Refused
 		// An expired lease is a late grant, which Acquire must record before it retries.
 		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released" &&
 			!rejection.isExpired()
-		if err == nil || ctx.Err() != nil || sinceBoot() >= call.until || !(isDue || isLost) {
+		if !isLost || ctx.Err() != nil || sinceBoot() >= call.until {
 			return reply, err
 		}
-		replacesWait = isDue
 	}
 }
 
@@ -220,7 +204,7 @@ func (h *NamedHolder) release(ctx context.Context, body map[string]any) ([]strin
 	}
 	var locks []string
 	for _, one := range ended.Released {
-		if one.Freeze == "" && !contains(locks, one.Lock) {
+		if one.Freeze == "" && !slices.Contains(locks, one.Lock) {
 			locks = append(locks, one.Lock)
 		}
 	}
@@ -240,11 +224,11 @@ func (h *NamedHolder) call(ctx context.Context, verb, expects string, body map[s
 	if _, setsTTL := body["ttl_ms"]; setsTTL || verb == "release" {
 		// Without an id, a delayed duplicate could overwrite a later TTL, or release a lock that
 		// the next job has acquired under the same name.
-		return h.client.callWithID(ctx, class, path, expects, body, into)
+		body["request_id"] = newUUID()
 	}
 	request := newRequest("POST", path, expects, body)
 	request.class = class
-	return h.client.call(ctx, h.client.nodes.bindings.current(), request, into)
+	return h.client.call(ctx, request, into)
 }
 
 func checkHolderTTL(ttl time.Duration) error {

@@ -112,45 +112,16 @@ func TestInvalidHolderArgumentsAreRejectedLocally(t *testing.T) {
 	}
 }
 
-func TestLongWaitOfANamedHolderIsResentBeforeItTimesOut(t *testing.T) {
-	defer func(usual time.Duration) { resendAfter = usual }(resendAfter)
-	resendAfter = 200 * time.Millisecond
-	node := newNode(t, nil)
-	node.set(func(*received) responder {
-		if len(requestIDs(node)) < 3 {
-			return node.queues(placeOne)
-		}
-		return streams("granted", grant(3_600_000))
-	})
+func TestUnlimitedWaitOfANamedHolderIsOneRequest(t *testing.T) {
+	node := newNode(t, func(*received) responder { return streams("granted", grant(3_600_000)) })
 	got, err := newClient(t, node.endpoint).Holder("b").Acquire(ctx, "a", Forever, Wait(Forever))
 	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {
 		t.Fatal(got, err)
 	}
 	for _, request := range node.requests("POST", "") {
-		if ttl, ok := request.body["ttl_ms"]; !ok || ttl != nil || request.body["wait_ms"] != 3_600_000.0 {
+		if ttl, ok := request.body["ttl_ms"]; !ok || ttl != nil || request.body["wait_ms"] != float64(requestWaitMax.Milliseconds()) {
 			t.Fatalf("sent %v", request.body)
 		}
-	}
-}
-
-func TestResentWaitIsRetriedAtAQuota(t *testing.T) {
-	defer func(usual time.Duration) { resendAfter = usual }(resendAfter)
-	resendAfter = 200 * time.Millisecond
-	var resends atomic.Int32
-	node := newNode(t, nil)
-	node.set(func(*received) responder {
-		if len(requestIDs(node)) < 2 {
-			return node.queues(placeOne)
-		}
-		// The node rejects the stream and the plain request, because it still counts the old wait.
-		if resends.Add(1) <= 2 {
-			return rejects(problem("quota-exceeded", 429))
-		}
-		return streams("granted", grant(3_600_000))
-	})
-	got, err := newClient(t, node.endpoint).Holder("b").Acquire(ctx, "a", time.Hour, Wait(Forever))
-	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {
-		t.Fatal(got, err)
 	}
 }
 

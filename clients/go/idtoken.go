@@ -71,11 +71,11 @@ func fetchFirstIDToken(request *idTokenRequest) (idToken, error) {
 
 // refresh replaces the token until ctx is done. lifetime is that of the current token.
 func (s *idTokenState) refresh(ctx context.Context, request *idTokenRequest, lifetime time.Duration, logger *log.Logger) {
-	due, backoff := sinceBoot()+maxDuration(lifetime/2, idTokenRefreshMin), idTokenBackoffMin
+	due, backoff := sinceBoot()+max(lifetime/2, idTokenRefreshMin), idTokenBackoffMin
 	earliest := sinceBoot() + idTokenRefreshMin
 	nextFetch := func() time.Duration {
 		if s.isRejected.Load() {
-			return minDuration(earliest, due)
+			return min(earliest, due)
 		}
 		return due
 	}
@@ -93,7 +93,7 @@ func (s *idTokenState) refresh(ctx context.Context, request *idTokenRequest, lif
 		}
 		s.mutex.Unlock()
 		if err == nil {
-			due, backoff = sinceBoot()+maxDuration(token.lifetime/2, idTokenRefreshMin), idTokenBackoffMin
+			due, backoff = sinceBoot()+max(token.lifetime/2, idTokenRefreshMin), idTokenBackoffMin
 			earliest = sinceBoot() + pause
 			continue
 		}
@@ -101,7 +101,7 @@ func (s *idTokenState) refresh(ctx context.Context, request *idTokenRequest, lif
 			// A blocked log must not stop the refreshes.
 			go logger.Printf("%v; continuing with the previous one", err)
 		}
-		due, backoff = sinceBoot()+backoff, minDuration(2*backoff, idTokenBackoffMax)
+		due, backoff = sinceBoot()+backoff, min(2*backoff, idTokenBackoffMax)
 		earliest = due
 	}
 }

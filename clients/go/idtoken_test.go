@@ -69,15 +69,3 @@ func TestJWTInRejectionIsMasked(t *testing.T) {
 		t.Fatal(err)
 	}
 }
-
-func TestAuthErrorOverridesPhraseInDetail(t *testing.T) {
-	for body, expected := range map[string]string{
-		`{"type": "unauthenticated", "detail": "the JWT has expired", "auth_error": "other"}`:    "other",
-		`{"type": "jwt-undecided", "detail": "in other words", "auth_error": "jwt-key-pending"}`: jwtKeyPending,
-		`{"type": "jwt-undecided", "detail": "cannot tell whether the JWT has expired"}`:         "",
-	} {
-		if found := parseRejection([]byte(body)).authError(); found != expected {
-			t.Errorf("%s: %q", body, found)
-		}
-	}
-}

@@ -81,9 +81,8 @@ func namesOf(leases []*lease) string {
 // program that resumes from a long pause therefore sees the loss immediately, even before any timer
 // fires.
 type heldLeases struct {
-	client  *Client
-	binding *binding
-	names   string
+	client *Client
+	names  string
 	// queueKey identifies the local waiters for the same locks.
 	queueKey string
 	// ttl is the maximum lifetime of a lease without a renewal.
@@ -97,8 +96,6 @@ type heldLeases struct {
 	err error
 	// lastRejection is the detail of the last rejected renewal, if a retry may still succeed.
 	lastRejection string
-	// foreignReason is set if another cluster has responded since the last successful renewal.
-	foreignReason string
 	// isCapped is true if the leases expire because of MaxHold, so that renewals cannot extend
 	// them.
 	isCapped bool
@@ -106,30 +103,28 @@ type heldLeases struct {
 	isDelivered bool
 	// ctx is done when the leases end or the caller's context is done.
 	ctx    context.Context
-	cancel func(error)
-	// alive is done only when the leases or the binding end. It controls the background goroutines.
+	cancel context.CancelCauseFunc
+	// alive is done only when the leases end or the client is closed. It controls the background goroutines.
 	alive context.Context
 	stop  context.CancelFunc
 }
 
 // newHeldLeases wraps a new grant. Its context is a child of callerCtx.
-func newHeldLeases(
-	callerCtx context.Context, client *Client, binding *binding, spec *lockSpec, leases []*lease,
-) *heldLeases {
+func newHeldLeases(callerCtx context.Context, client *Client, spec *lockSpec, leases []*lease) *heldLeases {
 	held := &heldLeases{
-		client: client, binding: binding, names: namesOf(leases), queueKey: client.queueKey(spec),
+		client: client, names: namesOf(leases), queueKey: client.queueKey(spec),
 		ttl: spec.ttl, leases: leases,
 	}
 	if maxHold := time.Duration(spec.acquireOptions.MaxHoldMs) * time.Millisecond; maxHold > 0 {
-		held.ttl = minDuration(spec.ttl, maxHold)
+		held.ttl = min(spec.ttl, maxHold)
 		held.notice, held.isCapped = held.ttl/3, maxHold <= spec.ttl
 	}
 	if spec.holder != "" {
 		// The lease is also subject to the MaxHold of the grant that it joins.
 		held.notice = held.ttl / 3
 	}
-	held.ctx, held.cancel = withCause(callerCtx)
-	held.alive, held.stop = context.WithCancel(binding.ctx)
+	held.ctx, held.cancel = context.WithCancelCause(callerCtx)
+	held.alive, held.stop = context.WithCancel(client.nodes.open)
 	return held
 }
 
@@ -189,12 +184,12 @@ func (h *heldLeases) left() time.Duration { return h.deadline() - sinceBoot() }
 func (h *heldLeases) until() time.Duration {
 	until := forever
 	for _, lease := range h.leases {
-		until = minDuration(until, lease.until)
+		until = min(until, lease.until)
 	}
 	return until
 }
 
-// state returns nil while the leases are held. It reports the loss if the binding has ended or the
+// state returns nil while the leases are held. It reports the loss if the client was closed or the
 // deadline has passed.
 func (h *heldLeases) state() error {
 	h.mutex.Lock()
@@ -202,7 +197,7 @@ func (h *heldLeases) state() error {
 	if h.err != nil {
 		return h.err
 	}
-	if reason := h.binding.endReason(); reason != nil {
+	if reason := h.client.nodes.closedError(); reason != nil {
 		h.end(newLostError(h.leases[0].Lock, h.names, unprefixed(reason)))
 	} else if h.until() <= sinceBoot() {
 		h.end(newLostError(h.leases[0].Lock, h.names, h.expiryReason()))
@@ -213,7 +208,7 @@ func (h *heldLeases) state() error {
 // expiryReason describes why the deadline has passed. The caller must hold the mutex.
 func (h *heldLeases) expiryReason() string {
 	reason := "no renewal was acknowledged in time"
-	switch hint := h.binding.quorumHint.text(); {
+	switch hint := h.client.nodes.quorumHint.text(); {
 	case h.isCapped:
 		return "its maximum hold time (MaxHold) has passed"
 	case h.lastRejection != "":
@@ -223,16 +218,7 @@ func (h *heldLeases) expiryReason() string {
 	case hint != "":
 		reason += " (" + hint + ")"
 	}
-	if h.foreignReason != "" {
-		reason += " (" + h.foreignReason + ")"
-	}
-	return reason
-}
-
-func (h *heldLeases) recordForeign(reason string) {
-	h.mutex.Lock()
-	defer h.mutex.Unlock()
-	h.foreignReason = reason
+	return h.client.nodes.cluster.explain(reason)
 }
 
 // end moves to a final state, unless one was already reached. The caller must hold the mutex.
@@ -270,7 +256,7 @@ func (h *heldLeases) drop() error {
 
 func (h *heldLeases) watch() {
 	sleepUntil(h.alive, h.deadline)
-	// This cancels the context if no renewal succeeded in time, or the binding has ended.
+	// This cancels the context if no renewal succeeded in time, or the client was closed.
 	_ = h.state()
 }
 
@@ -280,7 +266,7 @@ func (h *heldLeases) renewals() {
 	defer h.client.nodes.heldLocks.Add(-1)
 	for {
 		// Add jitter, so that locks that were acquired together do not stay in lockstep.
-		due := sinceBoot() + maxDuration(jitter(h.left()/2, 0.7), h.minInterval())
+		due := sinceBoot() + max(jitter(h.left()/2, 0.7), h.minInterval())
 		if !sleepUntil(h.alive, func() time.Duration { return due }) {
 			return
 		}
@@ -337,7 +323,7 @@ func (h *heldLeases) renew(ctx context.Context, limit time.Duration, isFirst boo
 	defer cancel()
 	results := make(chan error, len(h.leases))
 	for _, one := range h.leases {
-		go func(one *lease) { results <- h.renewOne(ctx, one, isFirst) }(one)
+		go func() { results <- h.renewOne(ctx, one, isFirst) }()
 	}
 	var failure error
 	for range h.leases {
@@ -350,18 +336,16 @@ func (h *heldLeases) renew(ctx context.Context, limit time.Duration, isFirst boo
 }
 
 func (h *heldLeases) renewOne(ctx context.Context, one *lease, isFirst bool) error {
-	hedgeDelay := minDuration(maxDuration(h.ttl/hedgeDivisor, hedgeDelayMin), hedgeDelayMax)
+	hedgeDelay := min(max(h.ttl/hedgeDivisor, hedgeDelayMin), hedgeDelayMax)
 	for {
 		request := newRequest("POST", "/v1/leases/"+one.LeaseID+"/renew", "remaining_ms", nil)
 		request.class, request.isLeaseRenewal = classRenewal, true
-		call := h.client.newCall(h.binding)
-		call.onForeign = h.recordForeign
-		reply, err := call.send(ctx, request, hedgeDelay, nil)
+		reply, err := h.client.nodes.send(ctx, request, hedgeDelay, nil)
 		if err == nil {
 			return h.extend(one, reply, isFirst)
 		}
 		var rejection *Refused
-		isTooLate := ctx.Err() != nil || h.binding.endReason() != nil
+		isTooLate := ctx.Err() != nil || h.client.nodes.closedError() != nil
 		if errors.As(err, &rejection) && rejection.isEnded() || rejection == nil && isTooLate {
 			return err
 		}
@@ -392,7 +376,7 @@ func (h *heldLeases) extend(one *lease, reply *reply, isFirst bool) error {
 	}
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
-	one.wanted, h.lastRejection, h.foreignReason = nil, "", ""
+	one.wanted, h.lastRejection = nil, ""
 	if renewed.WantedBy != nil {
 		one.wanted = &Wanted{renewed.Waiting, *renewed.WantedBy, renewed.WaitingBuild}
 	}
@@ -401,9 +385,9 @@ func (h *heldLeases) extend(one *lease, reply *reply, isFirst bool) error {
 	}
 	until := heldUntil(reply.sentAt, renewed.RemainingMs)
 	if h.notice > 0 && renewed.RemainingMs != nil {
-		until = minDuration(until, reply.sentAt+validFor(renewed.RemainingMs)-h.notice)
+		until = min(until, reply.sentAt+validFor(renewed.RemainingMs)-h.notice)
 		h.isCapped = *renewed.RemainingMs < h.ttl.Milliseconds()*9/10
 	}
-	one.until = maxDuration(one.until, until)
+	one.until = max(one.until, until)
 	return nil
 }

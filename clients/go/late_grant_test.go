@@ -152,7 +152,6 @@ func TestBlockedRetryOfALateGrantIsNotReportedAsHeld(t *testing.T) {
 		"expired, then timed out": {expired, rejects(problem(typeWaitTimeout, 409)), time.Minute},
 	} {
 		for call, acquire := range namedAndUnnamedAcquires {
-			test, acquire := test, acquire
 			t.Run(call+"/"+name, func(t *testing.T) {
 				var acquires atomic.Int32
 				node := newNode(t, func(request *received) responder {

@@ -32,14 +32,14 @@ func (l *Lock) isZero() bool { return l == nil || l.held == nil }
 
 // Context returns a context for the work under the lock. It is cancelled when the lock is released
 // or lost. It is a child of the context that was passed to Client.Lock. Lock.Err returns the cause,
-// as does context.Cause from Go 1.20.
+// as does context.Cause.
 //
 // If renewals fail, there is still time to stop before another client can acquire the lock. However,
 // another client may already hold the lock after a pause of the process, a release by lease ID, or a
 // force release with a shortened lock-delay.
 func (l *Lock) Context() context.Context {
 	if l.isZero() {
-		ctx, cancel := withCause(context.Background())
+		ctx, cancel := context.WithCancelCause(context.Background())
 		cancel(l.Err())
 		return ctx
 	}
@@ -112,7 +112,7 @@ func (l *Lock) Remaining() time.Duration {
 	if l.Err() != nil {
 		return 0
 	}
-	return maxDuration(l.held.left(), 0)
+	return max(l.held.left(), 0)
 }
 
 // Release releases the lock. It returns an ErrLost if the lock had already been lost. After any
@@ -131,17 +131,17 @@ func (l *Lock) Release(ctx context.Context) error {
 
 func (l *Lock) release(ctx context.Context) error {
 	held, client := l.held, l.held.client
-	limit := minDuration(client.timeout, maxDuration(held.left(), releaseWaitMin))
+	limit := min(client.timeout, max(held.left(), releaseWaitMin))
 	lost := held.release()
 	if lost != nil {
 		limit = lostReleaseMax
 	}
 	result := make(chan error, 1)
 	go func() {
-		result <- client.releaseAll(held.binding, held.leases, limit)
+		result <- client.releaseAll(held.leases, limit)
 		client.waits.pollNow(held.queueKey)
 	}()
-	err := resultWithin(ctx, result)
+	err := client.resultWithin(ctx, result)
 	var rejection *Refused
 	switch {
 	case lost != nil:
@@ -153,7 +153,7 @@ func (l *Lock) release(ctx context.Context) error {
 }
 
 // resultWithin waits for the result until ctx is done, but for at least releaseWaitMin.
-func resultWithin(ctx context.Context, result <-chan error) error {
+func (c *Client) resultWithin(ctx context.Context, result <-chan error) error {
 	minimum := time.NewTimer(releaseWaitMin)
 	defer minimum.Stop()
 	select {
@@ -165,6 +165,7 @@ func resultWithin(ctx context.Context, result <-chan error) error {
 	case err := <-result:
 		return err
 	case <-minimum.C:
-		return errorf(ErrUnknown, "release has no response yet (%v); it continues in the background", ctx.Err())
+		return c.nodes.cluster.explainError(
+			errorf(ErrUnknown, "release has no response yet (%v); it continues in the background", ctx.Err()))
 	}
 }

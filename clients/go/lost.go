@@ -1,9 +1,6 @@
 package oarlock
 
-import (
-	"fmt"
-	"strings"
-)
+import "fmt"
 
 // LostError describes the loss of a lock. It matches ErrLost. If the lock was lost before the call
 // that acquired it could return it, the error also matches ErrUnknown.
@@ -76,10 +73,6 @@ func (r *Refused) forceReason() string {
 	if r.How != "forced" {
 		return ""
 	}
-	if reason, ok := r.Fields["reason"].(string); ok {
-		return reason
-	}
-	// Older nodes have no field for it, and append it to the detail.
-	_, reason, _ := strings.Cut(r.Detail, "force-released: ")
+	reason, _ := r.Fields["reason"].(string)
 	return reason
 }

@@ -8,28 +8,23 @@ import (
 )
 
 func TestLossHasTheReasonOfAForceRelease(t *testing.T) {
-	for _, reason := range []fields{
-		{"reason": "job: stuck"},
-		{"detail": "the lease on `a` ended: it was force-released: job: stuck"},
-	} {
-		gone := rejects(problem(typeLeaseGone, 410).with(fields{"how": "forced"}).with(reason))
-		for _, isFoundByRenewal := range []bool{true, false} {
-			node := newNode(t, healthy)
-			err := newClient(t, node.endpoint).Do(ctx, "a", func(lock *Lock) error {
-				node.set(func(*received) responder { return gone })
-				if isFoundByRenewal {
-					lock.held.renewAndCheck()
-				}
-				return errorf(ErrUnreachable, "nested failure")
-			}, TTL(time.Hour))
-			wants(t, err, ErrLost, "force-released: job: stuck")
-			var lost *LostError
-			if !errors.As(err, &lost) || lost.Reason != "job: stuck" || lost.How != "forced" || lost.Lock != "a" {
-				t.Fatalf("%+v", lost)
+	gone := rejects(problem(typeLeaseGone, 410).with(fields{"how": "forced", "reason": "job: stuck"}))
+	for _, isFoundByRenewal := range []bool{true, false} {
+		node := newNode(t, healthy)
+		err := newClient(t, node.endpoint).Do(ctx, "a", func(lock *Lock) error {
+			node.set(func(*received) responder { return gone })
+			if isFoundByRenewal {
+				lock.held.renewAndCheck()
 			}
-			if strings.Count(err.Error(), errorPrefix) != 1 {
-				t.Fatalf("want one prefix: %v", err)
-			}
+			return errorf(ErrUnreachable, "nested failure")
+		}, TTL(time.Hour))
+		wants(t, err, ErrLost, "force-released: job: stuck")
+		var lost *LostError
+		if !errors.As(err, &lost) || lost.Reason != "job: stuck" || lost.How != "forced" || lost.Lock != "a" {
+			t.Fatalf("%+v", lost)
+		}
+		if strings.Count(err.Error(), errorPrefix) != 1 {
+			t.Fatalf("want one prefix: %v", err)
 		}
 	}
 }

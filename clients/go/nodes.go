@@ -53,7 +53,7 @@ const (
 
 // longer increases the hedging delay per unresponsive node, to limit the load on a slow cluster.
 func longer(hedgeDelay time.Duration) time.Duration {
-	return minDuration(hedgeDelay*3/2, hedgeDelayGrownMax)
+	return min(hedgeDelay*3/2, hedgeDelayGrownMax)
 }
 
 // nodes sends requests to the configured nodes, with retries, failover and hedging.
@@ -62,10 +62,14 @@ type nodes struct {
 	credentials *credentials
 	resolver    *resolver
 	// routes has the connections of each endpoint.
-	routes    map[string]*route
-	poolGuard *poolGuard
-	bindings  *bindings
-	warn      func(string, ...any)
+	routes     map[string]*route
+	poolGuard  *poolGuard
+	cluster    *knownCluster
+	quorumHint quorumHint
+	warn       func(string, ...any)
+	// open is done once Client.Close has called close.
+	open  context.Context
+	close context.CancelFunc
 	// transport, if set, replaces the network. It is the in-memory fake of package oarlocktest.
 	transport http.RoundTripper
 	// budgets limits the concurrent calls of each class.
@@ -94,7 +98,10 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 	for class := range budgets {
 		budgets[class] = make(semaphore, callsMax())
 	}
+	open, closeClient := context.WithCancel(context.Background())
 	return &nodes{
+		open:     open,
+		close:    closeClient,
 		budgets:  budgets,
 		turns:    newRenewalTurns(settings.endpoints),
 		settings: settings,
@@ -105,7 +112,7 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 		resolver:    resolver,
 		routes:      routes,
 		poolGuard:   newPoolGuard(routes),
-		bindings:    newBindings(settings.cluster),
+		cluster:     &knownCluster{id: settings.cluster},
 		warn:        warn,
 		hedgeDelay:  hedgeDelayFirst,
 		streamIdle:  streamIdleMax,
@@ -157,20 +164,20 @@ func (n *nodes) startingAt(preferred string) []string {
 // send sends a request with retries until ctx is done. It returns the reply, a *Refused, or the
 // reason why there was no response. If it fails while attempts are still in flight, the replies of
 // those that succeed are passed to late.
-func (c *clusterCall) send(
+func (n *nodes) send(
 	ctx context.Context, request *request, hedgeDelay time.Duration, late func(*reply),
 ) (*reply, error) {
-	free, err := c.admit(ctx, request.class)
+	free, err := n.admit(ctx, request.class)
 	if err != nil {
 		return nil, err
 	}
 	defer free()
 	// An attempt in flight may outlast the call, but no attempt starts after the call has ended.
-	ctx, end := c.binding.limit(ctx)
+	ctx, end := n.untilClosed(ctx)
 	defer end()
-	retryState := newRetryState(ctx, c, request)
+	retryState := newRetryState(ctx, n, request)
 	defer retryState.endTurn()
-	attempts, stop := context.WithCancel(c.binding.ctx)
+	attempts, stop := context.WithCancel(n.open)
 	results, pending := make(chan *attempt), 0
 	found, err := func() (*reply, error) {
 		for ctx.Err() == nil {
@@ -259,10 +266,7 @@ func (s *retryState) follow(
 				timer.Reset(extension)
 				continue
 			}
-			s.call.binding.quorumHint.recordSilence(newest)
-			if newest.isSilent() {
-				s.call.binding.streak.end()
-			}
+			s.nodes.quorumHint.recordSilence(newest)
 			if s.request.isLeaseRenewal && s.nodes.turns.isOnlyEndpointWorking(*hedgeDelay) {
 				s.nodes.avoidAddress(newest)
 			} else {
@@ -275,13 +279,13 @@ func (s *retryState) follow(
 				*hedgeDelay = longer(*hedgeDelay)
 				if newest.sentAt.Load() == 0 {
 					// The handshake may hang at one backend of a load balancer, and the next one too.
-					*hedgeDelay = minDuration(*hedgeDelay, connectMax)
+					*hedgeDelay = min(*hedgeDelay, connectMax)
 				}
 			}
 			return nil, nil
 		case <-ctx.Done():
 			if ctx.Err() == context.DeadlineExceeded {
-				s.call.binding.quorumHint.recordSilence(newest)
+				s.nodes.quorumHint.recordSilence(newest)
 			}
 			return nil, nil
 		}
@@ -290,7 +294,6 @@ func (s *retryState) follow(
 
 // retryState tracks the attempts of one call, and whether any of them may have been applied.
 type retryState struct {
-	call      *clusterCall
 	nodes     *nodes
 	request   *request
 	endpoints []string
@@ -320,14 +323,13 @@ type retryState struct {
 	lateEndpoint string
 }
 
-func newRetryState(ctx context.Context, call *clusterCall, request *request) *retryState {
-	nodes := call.nodes
+func newRetryState(ctx context.Context, nodes *nodes, request *request) *retryState {
 	s := &retryState{
-		call: call, nodes: nodes, request: request, endpoints: nodes.inOrder(), last: &attemptError{why: "timed out"},
+		nodes: nodes, request: request, endpoints: nodes.inOrder(), last: &attemptError{why: "timed out"},
 		rateJitter: rateJitterMin,
 	}
 	if ends, ok := ctx.Deadline(); ok {
-		s.rateRetriesUntil = ends.Add(-minDuration(nodes.lastAttempt, time.Until(ends)/2))
+		s.rateRetriesUntil = ends.Add(-min(nodes.lastAttempt, time.Until(ends)/2))
 	}
 	if request.method != http.MethodGet && !request.isLeaseRenewal {
 		s.sendsUntil = s.rateRetriesUntil
@@ -347,12 +349,12 @@ func (s *retryState) next() *attempt {
 		s.endpoints = s.nodes.startingAt(s.offeredEndpoint)
 	}
 	round, index := len(s.attempts)/len(s.endpoints), len(s.attempts)%len(s.endpoints)
-	next := s.call.newAttempt(s.request, s.endpoints[index])
+	next := s.nodes.newAttempt(s.request, s.endpoints[index])
 	next.bypassesPool = round > 0
 	if round > 0 && index == 0 {
 		backoff := backoffMax
 		if round < 5 {
-			backoff = minDuration(backoffMin<<uint(round), backoffMax)
+			backoff = min(backoffMin<<uint(round), backoffMax)
 		}
 		next.backoff = jitter(backoff, 0.5)
 	}
@@ -363,8 +365,8 @@ func (s *retryState) next() *attempt {
 	return next
 }
 
-func (c *clusterCall) newAttempt(request *request, endpoint string) *attempt {
-	return &attempt{nodes: c.nodes, binding: c.binding, request: request, endpoint: endpoint, createdAt: time.Now()}
+func (n *nodes) newAttempt(request *request, endpoint string) *attempt {
+	return &attempt{nodes: n, request: request, endpoint: endpoint}
 }
 
 // paceRenewal adapts the next attempt of a lease renewal to the steady pace of one hedging delay.
@@ -375,7 +377,7 @@ func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
 		next.endpoint, next.backoff = s.offeredEndpoint, 0
 	} else if next.endpoint == s.endpoints[0] {
 		// Only a round in which all nodes have failed quickly is followed by a pause.
-		next.backoff = maxDuration(jitter(pace, 0.5)-time.Since(s.roundStartsAt), 0)
+		next.backoff = max(jitter(pace, 0.5)-time.Since(s.roundStartsAt), 0)
 		s.roundStartsAt = time.Now().Add(next.backoff)
 	}
 
@@ -394,7 +396,6 @@ func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
 
 // evaluate returns the final result of the call after a finished attempt, or nil and nil to retry.
 func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error) {
-	s.call.recordForeign(done)
 	if done.err == nil {
 		// The other attempts are canceled now. That is no failure which should close idle connections.
 		for _, other := range s.attempts {
@@ -408,8 +409,7 @@ func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error
 	if s.outwaitRateLimit(ctx, done) {
 		return nil, nil
 	}
-	mayBeQueued := s.isAmbiguous() || s.request.replacesWait
-	if mayBeQueued && s.request.wait > 0 && isAtQuota(done.err) {
+	if s.isAmbiguous() && s.request.wait > 0 && isAtQuota(done.err) {
 		// The request may be queued, and the node may still count an earlier copy whose connection
 		// has just closed.
 		s.last = &attemptError{why: unprefixed(done.err)}
@@ -428,7 +428,7 @@ func (s *retryState) evaluate(ctx context.Context, done *attempt) (*reply, error
 	if failure.isStarting {
 		s.starting = failure
 	}
-	if s.call.changeClusterIfReplaced(s.attempts); s.call.endReason() != nil {
+	if s.nodes.closedError() != nil {
 		return nil, s.failure()
 	}
 	if s.wrongEndpoints++; !failure.isWrongEndpoint {
@@ -474,8 +474,7 @@ func (s *retryState) isAmbiguous() bool {
 
 // failure returns the error for a call that got no definite response.
 func (s *retryState) failure() error {
-	s.call.changeClusterIfReplaced(s.attempts)
-	if reason := s.call.endReason(); reason != nil {
+	if reason := s.nodes.closedError(); reason != nil {
 		if s.isAmbiguous() {
 			return unknownOutcome(unprefixed(reason))
 		}
@@ -483,16 +482,13 @@ func (s *retryState) failure() error {
 	}
 
 	last := s.last.withStarting(s.starting)
-	if hint := s.call.binding.quorumHint.text(); hint != "" && !last.isOutOfDescriptors {
+	if hint := s.nodes.quorumHint.text(); hint != "" && !last.isOutOfDescriptors {
 		last.why = hint + "; " + last.why
 	}
-	if last.mismatch == nil && s.call.foreignReason != "" {
-		last.why += "; " + s.call.foreignReason
-	}
 	if s.isAmbiguous() {
-		return unknownOutcome(last.why)
+		return s.nodes.cluster.explainError(unknownOutcome(last.why))
 	}
-	return s.nodes.unreachable(&last)
+	return s.nodes.cluster.explainError(s.nodes.unreachable(&last))
 }
 
 // withStarting returns a copy of the failure that includes the response of a starting node, if any.
@@ -532,42 +528,40 @@ func (n *nodes) unreachable(last *attemptError) error {
 
 // each sends a request to all nodes concurrently, and returns the replies that arrive. Each node has
 // hedgeDelayFirst to respond, after the lookup of its name.
-func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, error) {
-	n := c.nodes
-	free, err := c.admit(ctx, request.class)
+func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
+	free, err := n.admit(ctx, request.class)
 	if err != nil {
 		return nil, err
 	}
 	defer free()
-	ctx, end := c.binding.limit(ctx)
+	ctx, end := n.untilClosed(ctx)
 	defer end()
 	request.needsNewConnection = true
 	results := make(chan *attempt, len(n.settings.endpoints))
 	lookups, stopLookups := context.WithCancel(ctx)
 	defer stopLookups()
 	for _, endpoint := range n.settings.endpoints {
-		go func(endpoint string) {
+		go func() {
 			if n.transport == nil {
 				n.resolver.awaitAddress(lookups, endpoint)
 			}
 			ctx, cancel := context.WithTimeout(ctx, hedgeDelayFirst)
 			defer cancel()
-			retryState := newRetryState(ctx, c, request)
+			retryState := newRetryState(ctx, n, request)
 			for {
-				one := c.newAttempt(request, endpoint)
+				one := n.newAttempt(request, endpoint)
 				one.run(ctx, ctx)
 				if !retryState.outwaitRateLimit(ctx, one) {
 					results <- one
 					return
 				}
 			}
-		}(endpoint)
+		}()
 	}
 	var replies []*reply
 	var failure, starting *attemptError
 	for range n.settings.endpoints {
 		done := <-results
-		c.recordForeign(done)
 		switch {
 		case done.err == nil:
 			replies = append(replies, done.reply)
@@ -582,10 +576,9 @@ func (c *clusterCall) each(ctx context.Context, request *request) ([]*reply, err
 	if len(replies) > 0 {
 		return replies, nil
 	}
-	c.changeClusterIfReplaced(nil)
-	if reason := c.endReason(); reason != nil {
+	if reason := n.closedError(); reason != nil {
 		return nil, reason
 	}
 	last := failure.withStarting(starting)
-	return nil, n.unreachable(&last)
+	return nil, n.cluster.explainError(n.unreachable(&last))
 }

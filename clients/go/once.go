@@ -8,8 +8,8 @@ import (
 
 const (
 	periodMin, periodMax = time.Second, 366 * 24 * time.Hour
-	// onceKey is the metadata key with which a cluster below feature level 7 marks the lease of a
-	// scheduled run.
+	// onceKey is the metadata key that marks a scheduled run which has a minimum hold time in place of
+	// a tick, as that of a shared lock does.
 	onceKey = "oarlock.once"
 )
 
@@ -62,10 +62,7 @@ func oncePer(every time.Duration) LockOption {
 
 // isTickTaken reports whether a rejection means that another client runs or ran the job. Any other
 // rejection means that no client does, and must reach the caller.
-//
-// isLegacy is true if the request had a minimum hold time instead of a tick. Nodes that need this
-// form do not mark scheduled runs, so any holder without a name is assumed to be one.
-func (c *Client) isTickTaken(err error, isLegacy bool) bool {
+func (c *Client) isTickTaken(err error) bool {
 	var rejection *Refused
 	if !errors.As(err, &rejection) {
 		return false
@@ -79,7 +76,7 @@ func (c *Client) isTickTaken(err error, isLegacy bool) bool {
 		return true
 	}
 	for _, holder := range rejection.Holders {
-		if _, isRun := holder.Metadata[onceKey]; isRun || isLegacy && holder.Name() == "" {
+		if _, isRun := holder.Metadata[onceKey]; isRun {
 			return true
 		}
 	}

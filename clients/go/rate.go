@@ -29,7 +29,7 @@ func retryAfter(err error) (time.Duration, bool) {
 	if milliseconds > float64(retryAfterMax.Milliseconds()) {
 		return retryAfterMax, true
 	}
-	return maxDuration(time.Duration(milliseconds)*time.Millisecond, 0), isMarked
+	return max(time.Duration(milliseconds)*time.Millisecond, 0), isMarked
 }
 
 // isAtQuota reports whether a node rejected a request for a limit other than the rate.
@@ -52,8 +52,8 @@ func (s *retryState) outwaitRateLimit(ctx context.Context, done *attempt) bool {
 	if spare <= 0 {
 		return false
 	}
-	delay += jitter(minDuration(s.rateJitter, spare), 0)
-	s.rateJitter = minDuration(2*s.rateJitter, rateJitterMax)
+	delay += jitter(min(s.rateJitter, spare), 0)
+	s.rateJitter = min(2*s.rateJitter, rateJitterMax)
 	if !sleep(ctx, delay) {
 		// The caller's loop ends a canceled call, whose result is not the rejection.
 		s.last = &attemptError{why: unprefixed(done.err)}
@@ -62,7 +62,7 @@ func (s *retryState) outwaitRateLimit(ctx context.Context, done *attempt) bool {
 
 	// The retry of an acquire may use the rest of the caller's wait, and no more.
 	if s.request.wait > 0 && s.request.waitsUntil > 0 {
-		s.request = s.request.withWait(minDuration(s.request.wait, s.rateTimeLeft()))
+		s.request = s.request.withWait(min(s.request.wait, s.rateTimeLeft()))
 	}
 	return true
 }

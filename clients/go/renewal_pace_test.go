@@ -15,7 +15,7 @@ func renewWithPace(client *Client, pace, limit time.Duration) error {
 	defer cancel()
 	request := newRequest("POST", "/v1/leases/"+grantedID+"/renew", "remaining_ms", nil)
 	request.class, request.isLeaseRenewal = classRenewal, true
-	_, err := client.newCall(client.nodes.bindings.current()).send(limited, request, pace, nil)
+	_, err := client.nodes.send(limited, request, pace, nil)
 	return err
 }
 

@@ -41,9 +41,8 @@ type hostEntry struct {
 	isIP bool
 	// addresses is the result of the last successful lookup, or nil if the name no longer exists.
 	addresses []string
-	// err is the error of the last lookup that finished, which was at finishedAt.
-	err        error
-	finishedAt time.Time
+	// err is the error of the last lookup that finished.
+	err error
 	// done is closed when the latest lookup, which began at startedAt, has finished.
 	done      chan struct{}
 	startedAt time.Time
@@ -130,53 +129,14 @@ func (r *resolver) lookUp(entry *hostEntry) {
 	} else if isNoSuchName(err) {
 		entry.addresses = nil
 	}
-	entry.err, entry.finishedAt, entry.isRunning = err, time.Now(), false
+	entry.err, entry.isRunning = err, false
 	close(entry.done)
 }
 
 // isNoSuchName reports whether a name server has responded that a name has no address.
 func isNoSuchName(err error) bool {
 	var failure *net.DNSError
-	if !errors.As(err, &failure) {
-		return false
-	}
-	// With the system's resolver, older versions of Go report only the message of EAI_NODATA.
-	return failure.IsNotFound || strings.HasPrefix(failure.Err, "No address associated with")
-}
-
-// coversEndpoint reports whether reached, a list of ip:port, has all current addresses of an endpoint.
-// Those of a host name are current if its last lookup has succeeded, at most ageMax ago.
-func (r *resolver) coversEndpoint(reached []string, endpoint string, ageMax time.Duration) bool {
-	r.mutex.Lock()
-	defer r.mutex.Unlock()
-	entry := r.entry(r.hostOf(endpoint))
-	if entry.isIP {
-		return len(reached) > 0
-	}
-	if entry.err != nil || time.Since(entry.finishedAt) > ageMax {
-		return false
-	}
-
-	isReached := map[netip.Addr]bool{}
-	for _, address := range reached {
-		if parsed, err := netip.ParseAddrPort(address); err == nil {
-			isReached[canonicalIP(parsed.Addr())] = true
-		}
-	}
-	for _, address := range entry.addresses {
-		if ip, err := netip.ParseAddr(address); err != nil || !isReached[canonicalIP(ip)] {
-			return false
-		}
-	}
-	return true
-}
-
-// canonicalIP maps ::1 to 127.0.0.1, because a node at "localhost" may listen on only one of them.
-func canonicalIP(ip netip.Addr) netip.Addr {
-	if ip == netip.MustParseAddr("::1") {
-		return netip.MustParseAddr("127.0.0.1")
-	}
-	return ip.Unmap()
+	return errors.As(err, &failure) && failure.IsNotFound
 }
 
 // hasAddress reports whether an endpoint can be dialed without waiting for a lookup.

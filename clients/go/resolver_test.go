@@ -100,13 +100,13 @@ func forEachCallKind(t testing.TB, check func(call func(*Client) error) error) {
 	t.Helper()
 	failures := make(chan string, len(callKinds))
 	for kind, call := range callKinds {
-		go func(kind string, call func(*Client) error) {
+		go func() {
 			failure := ""
 			if err := check(call); err != nil {
 				failure = kind + ": " + err.Error() + "\n"
 			}
 			failures <- failure
-		}(kind, call)
+		}()
 	}
 	all := ""
 	for range callKinds {
@@ -224,7 +224,6 @@ func TestOnlyTheProxyIsLookedUp(t *testing.T) {
 func TestOnlyNoSuchNameClearsTheKeptAddresses(t *testing.T) {
 	for failure, isKept := range map[*net.DNSError]bool{
 		{Err: "no such host", IsNotFound: true}:        false,
-		{Err: "No address associated with hostname"}:   false,
 		{Err: "server misbehaving", IsTemporary: true}: true,
 		{Err: "i/o timeout", IsTimeout: true}:          true,
 	} {

@@ -10,6 +10,7 @@ import (
 	"net/url"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -122,7 +123,7 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 			return nil, err
 		}
 		overTLS = overTLS || strings.HasPrefix(strings.ToLower(text), "https://")
-		if !contains(found.endpoints, address) {
+		if !slices.Contains(found.endpoints, address) {
 			found.endpoints = append(found.endpoints, address)
 		}
 	}
@@ -219,15 +220,6 @@ func split(lists ...string) []string {
 		}
 	}
 	return parts
-}
-
-func contains(all []string, one string) bool {
-	for _, text := range all {
-		if text == one {
-			return true
-		}
-	}
-	return false
 }
 
 // readToken extracts the access token from text or, if path is set, from that file.

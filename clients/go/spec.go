@@ -171,7 +171,7 @@ func (s *lockSpec) checkTTL() error {
 	if s.ttl < ttlMin || s.ttl > ttlMax {
 		return errorf(ErrSettings, "TTL must be between %v and %v; got %v", ttlMin, ttlMax, s.ttl)
 	}
-	s.ttl = maxDuration(s.ttl, renewedTTLMin)
+	s.ttl = max(s.ttl, renewedTTLMin)
 	return nil
 }
 
@@ -217,7 +217,7 @@ func (s *lockSpec) request(wait time.Duration, requestID string) *request {
 		TTLMs: ttlField(s.ttl), acquireOptions: s.acquireOptions,
 	}
 	if wait > 0 {
-		body.WaitMs = int64(maxDuration(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)
+		body.WaitMs = int64(max(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)
 		body.GraceMs = grace.Milliseconds()
 	}
 	path, expects := "/v1/locks", "leases"
@@ -233,8 +233,7 @@ func (s *lockSpec) request(wait time.Duration, requestID string) *request {
 		path, expects = lockPath(s.claims[0].Name), "lease_id"
 	}
 	request := newRequest("POST", path, expects, body)
-	request.hasFallback = s.inheritsName() || s.tick != nil || wait > legacyWaitMax
-	request.hasPipeline, request.wait = s.acquireOptions.Pipeline != nil, wait
+	request.wait = wait
 	return request
 }
 
@@ -249,14 +248,13 @@ func (r *request) withShortestWait() *request {
 
 // withWait returns a copy of an acquire with the same request id and a different wait.
 func (r *request) withWait(wait time.Duration) *request {
-	wait = maxDuration(wait, shortestWaitMs*time.Millisecond)
+	wait = max(wait, shortestWaitMs*time.Millisecond)
 	// Raw fields keep all digits of a large build number.
 	var body map[string]json.RawMessage
 	// newRequest encoded this body, so decoding cannot fail.
 	_ = json.Unmarshal(r.body, &body)
 	body["wait_ms"] = strconv.AppendInt(nil, wait.Milliseconds(), 10)
 	changed := newRequest(r.method, r.path, r.expects, body)
-	changed.hasFallback, changed.hasPipeline = r.hasFallback, r.hasPipeline
 	changed.wait, changed.waitsUntil = wait, r.waitsUntil
 	return changed
 }
@@ -264,10 +262,7 @@ func (r *request) withWait(wait time.Duration) *request {
 // newUUID returns a random UUID.
 func newUUID() string {
 	var id [16]byte
-	if _, err := rand.Read(id[:]); err != nil {
-		// A duplicate request id could return the lease of another client.
-		panic("oarlock: cannot generate a request ID: " + err.Error())
-	}
+	rand.Read(id[:])
 	id[6], id[8] = id[6]&0x0f|0x40, id[8]&0x3f|0x80
 	return fmt.Sprintf("%x-%x-%x-%x-%x", id[:4], id[4:6], id[6:8], id[8:10], id[10:])
 }

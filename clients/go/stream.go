@@ -19,10 +19,10 @@ type queueEvent struct {
 
 // wait sends a waiting acquire as an event stream, and returns the final reply. It fails over when
 // a node fails or goes idle. The retry has the same request id, and so keeps the queue position.
-func (c *clusterCall) wait(ctx context.Context, request *request, onPlace func(queueEvent)) (*reply, error) {
-	ctx, end := c.binding.limit(ctx)
+func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEvent)) (*reply, error) {
+	ctx, end := n.untilClosed(ctx)
 	defer end()
-	retryState, hedgeDelay := newRetryState(ctx, c, request), c.nodes.hedgeDelay
+	retryState, hedgeDelay := newRetryState(ctx, n, request), n.hedgeDelay
 	// If the credentials expire during the wait, keep retrying for as long as the cluster retains
 	// the queue entry: they may be rotated in time.
 	isQueued, retainedUntil := false, time.Duration(0)
@@ -40,8 +40,12 @@ func (c *clusterCall) wait(ctx context.Context, request *request, onPlace func(q
 		attempt.finish(attempt.withCredentials(func() (*reply, error) {
 			return attempt.listen(ctx, retryState, &plain, hedgeDelay, onEvent)
 		}))
+		if failureOf(attempt.err).isForeign {
+			// A wait may have no deadline, so its error may never name the other cluster.
+			n.cluster.warnOnce(n.warn)
+		}
 		// A new ID token would only prove the same credential.
-		mayRotate := c.nodes.credentials.idToken == nil
+		mayRotate := n.credentials.idToken == nil
 		if mayRotate && isAuthError(attempt.err) && (isQueued || isInconclusive(attempt.err)) {
 			// The request is queued, even if no event has reported that yet.
 			isQueued = true
@@ -76,7 +80,7 @@ func (t *attempt) listen(
 		reply, err := t.readResponse(response)
 		isBusy := response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable
 		_, isRateLimited := retryAfter(err)
-		if isBusy && !isRateLimited && !t.request.isUnsupported(err) && !retryState.isTooLate(0) {
+		if isBusy && !isRateLimited && !retryState.isTooLate(0) {
 			t.recordAmbiguity(err)
 			// Nodes limit streams separately from plain requests.
 			return plain.replace(ctx, t)

@@ -96,7 +96,7 @@ func TestRetriesOfLateRenewalsWaitForATurn(t *testing.T) {
 	for i := 0; i < count; i++ {
 		request := newRequest("POST", fmt.Sprintf("/v1/leases/%d/renew", i), "remaining_ms", nil)
 		request.class, request.isLeaseRenewal = classRenewal, true
-		go client.newCall(client.nodes.bindings.current()).send(limited, request, hedgeDelayMax/4, nil)
+		go client.nodes.send(limited, request, hedgeDelayMax/4, nil)
 	}
 	eventually(t, "there were retries", func() bool { return len(node.requests("POST", "")) >= 2*count })
 

@@ -178,7 +178,7 @@ func (b *waitBudget) unlink(queue *localQueue) {
 // pollLoop polls the unrepresented locks in turn, until there are none.
 func (b *waitBudget) pollLoop() {
 	for count := 1; count > 0; count = b.pollNext() {
-		time.Sleep(maxDuration(pollGapMin, pollRoundMin/time.Duration(count)))
+		time.Sleep(max(pollGapMin, pollRoundMin/time.Duration(count)))
 	}
 }
 
@@ -252,8 +252,8 @@ func (c *Client) waitLocally(
 			c.polls.release()
 		case <-timeout.C:
 			return false, localTimeout(spec, *rejection)
-		case <-call.binding.ctx.Done():
-			return false, call.binding.endReason()
+		case <-c.nodes.open.Done():
+			return false, c.nodes.closedError()
 		case <-ctx.Done():
 			return false, ctx.Err()
 		}

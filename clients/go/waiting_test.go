@@ -174,20 +174,6 @@ func TestWaitOfYearsIsOneRequest(t *testing.T) {
 	}
 }
 
-func TestLongWaitIsResentAfterAnEarlyTimeout(t *testing.T) {
-	var count atomic.Int32
-	node := newQueue(t, func(*node) responder {
-		if count.Add(1) == 1 {
-			return streams("refused", problem(typeWaitTimeout, 409))
-		}
-		return streams("granted", grant(30_000))
-	})
-	mustLock(t, newClient(t, node.endpoint), Wait(3*time.Hour))
-	if ids := requestIDs(node); len(ids) != 2 {
-		t.Fatalf("want a new id for the second wait, got %v", ids)
-	}
-}
-
 func TestLateGrantIsRenewedBeforeUse(t *testing.T) {
 	node := newQueue(t, func(*node) responder { return streams("granted", grant(1)) })
 	lock := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))

@@ -77,9 +77,8 @@ func FromRevision(revision uint64) WatchOption { return func(w *Watcher) { w.fro
 // another one without losing or repeating an event. Where that is impossible, it returns an
 // EventGap. Only one goroutine may call Next.
 type Watcher struct {
-	client  *Client
-	binding *binding
-	// callerCtx is done when the caller has ended the watch. ctx is also done when the binding ends.
+	client *Client
+	// callerCtx is done when the caller has ended the watch. ctx is also done when the client is closed.
 	callerCtx, ctx context.Context
 	cancel         context.CancelFunc
 	prefix         string
@@ -91,8 +90,6 @@ type Watcher struct {
 	stream *eventStream
 	// hasGap is true until Next has reported that events were missed.
 	hasGap bool
-	// hasReportedEnd is true once the caller has received the reason why the binding has ended.
-	hasReportedEnd bool
 }
 
 // Watch watches one lock, and the freezes that cover it, until ctx is done or the watcher is
@@ -122,21 +119,17 @@ func (c *Client) watch(ctx context.Context, w *Watcher, options []WatchOption) (
 		return nil, errorf(ErrSettings, "cannot watch `%s`: this process already has %d watchers, the most that "+
 			"its file descriptor limit allows; close unused ones, or use one WatchPrefix", w.prefix, limit)
 	}
-	w.client, w.binding = c, c.nodes.bindings.current()
+	w.client = c
 	callerCtx, cancel := context.WithCancel(ctx)
-	watching, stop := w.binding.limit(callerCtx)
+	watching, stop := c.nodes.untilClosed(callerCtx)
 	w.callerCtx, w.ctx = callerCtx, watching
-	var once sync.Once
-	uncount := func() { once.Do(func() { processWatches.Add(-1) }) }
+	uncount := sync.OnceFunc(func() { processWatches.Add(-1) })
 	w.cancel = func() {
 		cancel()
 		stop()
 		uncount()
 	}
-	go func() {
-		<-watching.Done()
-		uncount()
-	}()
+	context.AfterFunc(watching, uncount)
 	if err := w.open(); err != nil {
 		defer w.Close()
 		return nil, w.explain(err)
@@ -150,9 +143,6 @@ func (w *Watcher) Close() { w.cancel() }
 // Next waits for the next event. It returns the error of the context once that is done or the
 // watcher is closed. It returns an ErrUnreachable if the stream broke and no node responded within
 // the client's timeout; calling it again then resumes the watch.
-//
-// If the client changes its cluster, the watch ends. Next then returns one ErrUnreachable, and
-// afterwards an error that matches context.Canceled.
 func (w *Watcher) Next() (Event, error) {
 	for {
 		event, err := w.next()
@@ -165,18 +155,12 @@ func (w *Watcher) Next() (Event, error) {
 	}
 }
 
-// explain replaces err if the watch has ended with its binding.
+// explain replaces err if the client was closed, and completes the error of the caller's deadline.
 func (w *Watcher) explain(err error) error {
-	reason := w.binding.endReason()
-	if reason == nil || w.callerCtx.Err() != nil {
-		return err
+	if closed := w.client.nodes.closedError(); closed != nil && w.callerCtx.Err() == nil {
+		return closed
 	}
-	if w.hasReportedEnd && errors.Is(reason, ErrUnreachable) {
-		// Programs call Next again after each ErrUnreachable, which would be a busy loop.
-		return errorf(context.Canceled, "watch of `%s` has ended, because %v; start a new one", w.prefix, reason)
-	}
-	w.hasReportedEnd = true
-	return reason
+	return w.client.nodes.cluster.explainDeadline(err)
 }
 
 // next is like Next, and also returns an eventReconnected.
@@ -252,7 +236,7 @@ func (w *Watcher) open() error {
 	request := newRequest(http.MethodGet, "/v1/watch?"+query.Encode(), "revision", nil)
 	// A pooled connection may lead to the node that has ended the previous stream.
 	request.needsNewConnection = true
-	stream, err := w.client.newCall(w.binding).subscribe(w.ctx, request)
+	stream, err := w.client.subscribe(w.ctx, request)
 	var rejection *Refused
 	switch {
 	case w.ctx.Err() != nil:
@@ -266,12 +250,12 @@ func (w *Watcher) open() error {
 }
 
 // subscribe opens an event stream at the first node that accepts it within the client's timeout.
-// The stream lasts until ctx is done, which must happen when the binding ends.
-func (c *clusterCall) subscribe(ctx context.Context, request *request) (*eventStream, error) {
+// The stream lasts until ctx is done, which must happen when the client is closed.
+func (c *Client) subscribe(ctx context.Context, request *request) (*eventStream, error) {
 	opening, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	deadline, _ := opening.Deadline()
-	retryState, openTimeout := newRetryState(opening, c, request), c.nodes.hedgeDelay
+	retryState, openTimeout := newRetryState(opening, c.nodes, request), c.nodes.hedgeDelay
 	for {
 		attempt := retryState.next()
 		if !sleep(opening, attempt.backoff) {
@@ -279,7 +263,7 @@ func (c *clusterCall) subscribe(ctx context.Context, request *request) (*eventSt
 		}
 		var stream *eventStream
 		attempt.finish(attempt.withCredentials(func() (*reply, error) {
-			opened, err := attempt.openStream(ctx, minDuration(openTimeout, time.Until(deadline)))
+			opened, err := attempt.openStream(ctx, min(openTimeout, time.Until(deadline)))
 			if err != nil {
 				return nil, err
 			}

@@ -82,7 +82,7 @@ install() {
             ;;
         perl) debian libredis-perl=2.000 ;;
         c) debian gcc=12 libc6-dev=2.36 libhiredis-dev=0.14.1 ;;
-        go) debian golang-go=1.19 golang-github-gomodule-redigo-dev=1.8.3 ;;
+        go) require go && debian golang-github-gomodule-redigo-dev=1.8.3 ;;
         node) debian node-redis=4.5.1 ;;
         *)
             read -ra packages <<<"${python[$1]?there is no such client}"

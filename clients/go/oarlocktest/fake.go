@@ -37,8 +37,8 @@ func NewFake(t testing.TB) *Cluster {
 // another process.
 func NewHandler() http.Handler { return newFake() }
 
-// featureLevel is the level that the fake reports, so that clients do not take it for an old node.
-const featureLevel = 7
+// featureLevel is the level that the fake reports in "bad-request", as a node does.
+const featureLevel = 9
 
 // object is a JSON object in a response of the fake server for unit tests.
 type object = map[string]any

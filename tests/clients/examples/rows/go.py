@@ -79,7 +79,7 @@ async def _build(name: str, program: str) -> str:
         if DRIVER in program:
             modules[DRIVER] = await _libraries.debian_files("golang-github-lib-pq-dev") / "gocode/src" / DRIVER
         requirements = [f"require {module} v0.0.0\nreplace {module} => {path}\n" for module, path in modules.items()]
-        (directory / "go.mod").write_text("module example\ngo 1.19\n" + "".join(requirements))
+        (directory / "go.mod").write_text("module example\ngo 1.26\n" + "".join(requirements))
         (directory / "main.go").write_text(program)
         shutil.copy(WORK / "work.go", directory)
         variables = os.environ | {"GOFLAGS": "", "GOPROXY": "off", "GOTOOLCHAIN": "local", "GOWORK": "off"}

@@ -1,8 +1,11 @@
 package oarlock
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"io"
+	"log"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -13,6 +16,25 @@ import (
 var ownID, otherID, thirdID = strings.Repeat("a", 32), strings.Repeat("b", 32), strings.Repeat("c", 32)
 
 var foreignReason = "the node belongs to cluster " + otherID + ", but this client uses cluster " + ownID
+
+// shortTimeouts has the timeouts, in seconds, of the tests that wait for one to pass.
+var shortTimeouts = []float64{0.5, 3, 15}
+
+// checkForeignError returns an error unless err has this kind, names both clusters, and ends with the advice.
+func checkForeignError(err, kind error) error {
+	const advice = "; if the cluster was replaced, restart this program"
+	if !errors.Is(err, kind) || !strings.Contains(err.Error(), foreignReason) || !strings.HasSuffix(err.Error(), advice) {
+		return fmt.Errorf("got `%v`; want `%v`, with both clusters and the advice", err, kind)
+	}
+	return nil
+}
+
+func wantsForeignError(t testing.TB, err, kind error) {
+	t.Helper()
+	if failure := checkForeignError(err, kind); failure != nil {
+		t.Fatal(failure)
+	}
+}
 
 // inCluster makes a mock node a member of a cluster, which rejects requests with another ID.
 func inCluster(id string, handler func(*received) responder) func(*received) responder {
@@ -33,11 +55,11 @@ func inCluster(id string, handler func(*received) responder) func(*received) res
 
 // boundToOwn gives a client the ID that it would have after a response from its cluster.
 func boundToOwn(client *Client) *Client {
-	client.nodes.bindings = newBindings(ownID)
+	client.nodes.cluster.id = ownID
 	return client
 }
 
-func currentID(client *Client) string { return client.nodes.bindings.current().clusterID() }
+func currentID(client *Client) string { return client.nodes.cluster.currentID() }
 
 func TestClusterIDOfAResponseIsComparedWithTheCurrentOne(t *testing.T) {
 	for name, test := range map[string]struct {
@@ -51,6 +73,8 @@ func TestClusterIDOfAResponseIsComparedWithTheCurrentOne(t *testing.T) {
 		"same ID":                  {before: ownID, id: ownID, after: ownID},
 		"restore":                  {before: ownID, id: otherID, restoredFrom: ownID, after: otherID},
 		"restore, seen twice":      {before: otherID, id: otherID, restoredFrom: ownID, after: otherID},
+		"list of ancestors":        {before: ownID, id: otherID, restoredFrom: thirdID + " , " + ownID + ",", after: otherID},
+		"repeated header":          {before: ownID, id: otherID, restoredFrom: thirdID + "\n" + ownID + "\n" + thirdID, after: otherID},
 		"second restore":           {before: otherID, id: thirdID, restoredFrom: ownID, after: otherID, isForeign: true},
 		"concurrent first request": {before: ownID, id: otherID, after: ownID, isForeign: true},
 		"rejection":                {before: ownID, id: otherID, problem: typeWrongCluster, after: ownID, isForeign: true},
@@ -63,17 +87,17 @@ func TestClusterIDOfAResponseIsComparedWithTheCurrentOne(t *testing.T) {
 			response.StatusCode = 421
 		}
 		response.Header.Set(clusterHeader, test.id)
-		response.Header.Set(restoredFromHeader, test.restoredFrom)
-		binding := newBindings(test.before).current()
+		response.Header[restoredFromHeader] = strings.Split(test.restoredFrom, "\n")
+		cluster := &knownCluster{id: test.before}
 
-		mismatch, notApplied := binding.check(response)
+		foreign := cluster.check("a:1", response)
 
-		if notApplied != (test.problem == typeWrongCluster) {
-			t.Errorf("%s: not applied: %v", name, notApplied)
+		if foreign != nil && foreign.notApplied != (test.problem == typeWrongCluster) {
+			t.Errorf("%s: not applied: %v", name, foreign.notApplied)
 		}
 		rest, _ := io.ReadAll(response.Body)
-		if (mismatch != nil) != test.isForeign || binding.clusterID() != test.after || string(rest) != body {
-			t.Errorf("%s: mismatch %v, ID %q, body %q", name, mismatch, binding.clusterID(), rest)
+		if (foreign != nil) != test.isForeign || cluster.id != test.after || string(rest) != body {
+			t.Errorf("%s: failure %v, ID %q, body %q", name, foreign, cluster.id, rest)
 		}
 	}
 }
@@ -103,7 +127,7 @@ func TestForeignRejectionIsNotACopyOfTheRequest(t *testing.T) {
 }
 
 func TestForeignResponseOtherThan421IsAnUnknownOutcome(t *testing.T) {
-	withEscalation(t, changeTimeouts, func(t testing.TB, timeout time.Duration) {
+	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
 		node := newNode(t, func(request *received) responder {
 			// A proxy drops the header.
 			withoutID := *request
@@ -115,8 +139,104 @@ func TestForeignResponseOtherThan421IsAnUnknownOutcome(t *testing.T) {
 
 		_, err := boundToOwn(client).Lock(ctx, "a")
 
-		wants(t, err, ErrUnknown, changeReason)
+		wantsForeignError(t, err, ErrUnknown)
 	})
+}
+
+func TestEveryKindOfCallNamesBothClustersAtItsTimeout(t *testing.T) {
+	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
+		foreign := newNode(t, inCluster(otherID, healthyWithStatus)).endpoint
+		for _, endpoints := range [][]string{{foreign}, {foreign, refusing(t)}} {
+			forEachCallKind(t, func(call func(*Client) error) error {
+				client, _ := New(Options{Endpoints: endpoints, ErrorLog: quiet, Timeout: timeout})
+				defer client.Close()
+				boundToOwn(client)
+				// If the first call changed the cluster, the second one would succeed.
+				return errors.Join(checkForeignError(call(client), ErrUnreachable), checkForeignError(call(client), ErrUnreachable))
+			})
+		}
+	})
+}
+
+func TestDeadlineOfTheCallerNamesBothClusters(t *testing.T) {
+	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
+		endpoints := []string{newNode(t, inCluster(otherID, healthy)).endpoint, refusing(t)}
+		for _, call := range []func(context.Context, *Client) error{
+			func(ctx context.Context, c *Client) error { _, err := c.Inspect(ctx, "a"); return err },
+			func(ctx context.Context, c *Client) error { _, err := c.Lock(ctx, "a"); return err },
+			func(ctx context.Context, c *Client) error { _, err := c.Campaign(ctx, "a"); return err },
+			func(ctx context.Context, c *Client) error { _, err := c.Watch(ctx, "a"); return err },
+			func(ctx context.Context, c *Client) error {
+				_, err := c.Holder("b").Acquire(ctx, "a", time.Hour)
+				return err
+			},
+		} {
+			limited, cancel := context.WithTimeout(ctx, timeout)
+			err := call(limited, boundToOwn(newClient(t, endpoints...)))
+			cancel()
+			wantsForeignError(t, err, context.DeadlineExceeded)
+		}
+	})
+}
+
+func TestCallThatNeverLeavesTheQueueNamesBothClusters(t *testing.T) {
+	client := boundToOwn(newClient(t, newNode(t, inCluster(otherID, healthy)).endpoint))
+	client.timeout = time.Millisecond
+	// The budget has no free slot. A wait needs none.
+	client.nodes.budgets[classOrdinary] = make(semaphore)
+	waiting, stop := context.WithCancel(ctx)
+	defer stop()
+	go client.Campaign(waiting, "a")
+	eventually(t, "the wait is rejected", func() bool { return client.nodes.cluster.lastForeignResponse() != "" })
+
+	_, err := client.Inspect(ctx, "a")
+
+	wantsForeignError(t, err, ErrUnreachable)
+}
+
+func TestResponseOfTheOwnClusterWithdrawsTheAdvice(t *testing.T) {
+	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
+		node := newNode(t, nil)
+		node.set(func(request *received) responder {
+			node.set(inCluster(ownID, func(*received) responder { return rejects(problem("no-leader", 503)) }))
+			return inCluster(otherID, healthy)(request)
+		})
+		client := boundToOwn(newClient(t, node.endpoint))
+		client.timeout = timeout
+
+		_, err := client.Inspect(ctx, "a")
+
+		wants(t, err, ErrUnreachable, "no-leader")
+		if strings.Contains(err.Error(), restartAdvice) {
+			t.Fatal(err)
+		}
+	})
+}
+
+// logLines receives the lines of a log.
+type logLines chan string
+
+func (l logLines) Write(line []byte) (int, error) {
+	l <- string(line)
+	return len(line), nil
+}
+
+func TestWaitWarnsOfAnotherClusterAndContinues(t *testing.T) {
+	node := newNode(t, inCluster(otherID, healthy))
+	client, lines := boundToOwn(newClient(t, node.endpoint)), make(logLines, linesMax)
+	client.log = log.New(lines, "", 0)
+	result := make(chan error, 1)
+	go func() { result <- client.Do(ctx, "a", func(*Lock) error { return nil }, Wait(Forever)) }()
+	eventually(t, "the wait is retried", func() bool { return len(lines) > 0 && len(node.requests("POST", "")) > 2 })
+
+	node.set(inCluster(ownID, healthy))
+
+	if err := <-result; err != nil {
+		t.Fatal(err)
+	}
+	if line := <-lines; !strings.Contains(line, foreignReason+"; "+restartAdvice) || len(lines) > 0 {
+		t.Fatal(line, len(lines))
+	}
 }
 
 func TestLostLockNamesBothClusters(t *testing.T) {
@@ -129,6 +249,7 @@ func TestLostLockNamesBothClusters(t *testing.T) {
 
 		eventually(t, "the lock is lost", func() bool { return lock.Err() != nil })
 		wants(t, lock.Err(), ErrLost, foreignReason)
+		wants(t, lock.Err(), ErrLost, restartAdvice)
 	})
 }
 
@@ -160,7 +281,7 @@ var gatewayPages = map[string]responder{
 func TestGatewayPageIsRetriedOnceANodeHasResponded(t *testing.T) {
 	for name, page := range gatewayPages {
 		for kind, call := range callKinds {
-			page, node := page, newNode(t, healthyWithStatus)
+			node := newNode(t, healthyWithStatus)
 			client := newClient(t, node.endpoint)
 			if _, err := client.Inspect(ctx, "a"); err != nil {
 				t.Fatal(err)
@@ -184,7 +305,6 @@ func TestGatewayPageIsRetriedOnceANodeHasResponded(t *testing.T) {
 func TestGatewayPageAtTheFirstContactIsNotRetried(t *testing.T) {
 	for name, page := range gatewayPages {
 		for kind, call := range callKinds {
-			page := page
 			node := newNode(t, func(*received) responder { return page })
 			client := newClient(t, node.endpoint)
 			client.nodes.hedgeDelay = testTimeout
