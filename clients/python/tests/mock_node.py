@@ -11,8 +11,9 @@ import sys
 import threading
 import time
 import unittest
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Callable
+from typing import Any
 
 # Many tests lose locks on purpose. Suppress the warnings.
 logging.getLogger("oarlock").setLevel(logging.CRITICAL)

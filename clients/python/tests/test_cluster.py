@@ -324,7 +324,7 @@ class AsyncLocks(WithCluster):
         """Waits until each deadline has moved. Without a renewal, `LockLost` ends the wait."""
         # One task polls all locks. A task per lock would starve the renewals of the GIL.
         deadlines = [lock._last.leases[0].until for lock in locks]
-        for lock, deadline in zip(locks, deadlines):
+        for lock, deadline in zip(locks, deadlines, strict=False):
             while lock._last.leases[0].until <= deadline:
                 lock.raise_if_lost()
                 await asyncio.sleep(0.05)

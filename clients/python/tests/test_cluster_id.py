@@ -1,15 +1,15 @@
-"""The cluster ID: its table, the conditions of a change, and what a change ends."""
+"""The cluster ID: which responses a client uses, and what it reports about the others."""
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import itertools
 import math
 import os
 import socket
 import sys
 import threading
-import time
+import traceback
 import unittest
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +17,6 @@ from dataclasses import replace
 from unittest import mock
 
 from mock_node import (
-    CUT,
-    HANG,
     TEST_TIMEOUT,
     Handler,
     Node,
@@ -26,25 +24,35 @@ from mock_node import (
     Reply,
     events,
     eventually,
+    lease,
     problem,
     refusing,
     with_escalation,
 )
-from test_faults import HELD, PLACE, WithNodes, healthy
+from test_faults import HELD, WithNodes, healthy
 from test_host_program import run
 
-from oarlock import Client, LockHeld, LockLost, Refused, SettingsError, UnknownOutcome, Unreachable
+from oarlock import (
+    AsyncClient,
+    Client,
+    LockHeld,
+    LockLost,
+    Refused,
+    SettingsError,
+    UnknownOutcome,
+    Unreachable,
+)
 from oarlock._cluster_id import KnownCluster, WrongClusterError
 from oarlock._credentials import CredentialReloader
-from oarlock._engine import engine
 from oarlock._settings import read_settings
 
 OWN, OTHER, THIRD = "a" * 32, "b" * 32, "c" * 32
 REJECTED = f"the node belongs to cluster {OTHER}, but this client uses cluster {OWN}"
-CHANGED = f"the endpoints now belong to cluster {OTHER}, not to cluster {OWN}"
+ADVICE = "if the cluster was replaced, restart this program"
+EXPLAINED = f"{REJECTED}.*; {ADVICE}$"
 WRONG_CLUSTER = problem("wrong-cluster", 421)
 
-#: Timeouts for a change of the cluster, in seconds.
+#: Timeouts of the tests that wait for one to pass, in seconds.
 TIMEOUTS = (0.5, 3, 15)
 
 
@@ -70,13 +78,6 @@ class WithClusters(WithNodes):
         Client(endpoints, timeout=TEST_TIMEOUT).inspect("a")
         return Client(endpoints, timeout=timeout)
 
-    def assert_no_change(self, client: Client) -> str:
-        """Asserts that a call fails without a change of the cluster, and returns the message."""
-        with self.assertRaises(Unreachable) as caught:
-            client.inspect("a")
-        self.assertNotIn("now belong", str(caught.exception))
-        return str(caught.exception)
-
 
 class Table(unittest.TestCase):
     def test_response_is_used_or_rejected_by_the_current_id(self) -> None:
@@ -88,6 +89,7 @@ class Table(unittest.TestCase):
             (OWN, "", "", OWN),
             (OWN, OWN, THIRD, OWN),
             (OWN, OTHER, OWN, OTHER),
+            (OWN, OTHER, f"{THIRD} , {OWN},", OTHER),
             (OWN, OTHER, "", WrongClusterError),
             (OWN, OTHER, THIRD, WrongClusterError),
         ):
@@ -152,7 +154,7 @@ class Rejections(WithClusters):
             node = self.node(member(OWN))
             client = self.connected(node, timeout=timeout)
             node.handler = handler
-            self.assertRaisesRegex(error, CHANGED, client.lock("a").acquire)
+            self.assertRaisesRegex(error, EXPLAINED, client.lock("a").acquire)
 
     def test_other_listener_is_no_other_cluster(self) -> None:
         node = self.node(member(OWN, lambda _: problem("other-listener", 421)))
@@ -173,7 +175,8 @@ class Rejections(WithClusters):
         lock = self.connected(node, refusing(self)).lock("a", ttl=ttl).acquire()
         node.handler = member(OTHER)
         self.assertTrue(lock.lost.wait(TEST_TIMEOUT))
-        self.assertRaisesRegex(LockLost, f"no renewal succeeded.*{REJECTED}", lock.raise_if_lost)
+        reason = f"no renewal succeeded.*{REJECTED}.*; {ADVICE}"
+        self.assertRaisesRegex(LockLost, reason, lock.raise_if_lost)
 
     @unittest.skipUnless(hasattr(os, "fork"), "this system cannot fork")
     def test_forked_child_inherits_the_id(self) -> None:
@@ -189,206 +192,94 @@ class Rejections(WithClusters):
         self.assertEqual(node.requests("GET", "child")[0].headers["oarlock-cluster"], OWN)
 
 
-class Conditions(WithClusters):
+class Replacement(WithClusters):
+    """Only another cluster responds."""
+
+    def replaced(self, *others: str, timeout: float = TEST_TIMEOUT) -> tuple[Client, Node]:
+        """Returns a client of `OWN`, and its first node, which belongs to `OTHER` by now."""
+        node = self.node(member(OWN))
+        client = self.connected(node, *others, timeout=timeout)
+        node.handler = member(OTHER)
+        return client, node
+
     @with_escalation(*TIMEOUTS)
-    def test_every_kind_of_call_changes_the_cluster(self, timeout: float) -> None:
-        for call in (
+    def test_every_kind_of_call_names_both_clusters(self, timeout: float) -> None:
+        calls = (
             lambda client: client.inspect("a"),
             lambda client: client.status(),
             lambda client: client.watch("a"),
             lambda client: client.lock("a").acquire(),
-            lambda client: client.campaign("a").acquire(),
-            lambda client: client.holder("b").acquire("a", 60, wait=math.inf),
-        ):
-            first, second = self.node(member(OWN)), self.node(member(OTHER))
-            client = self.connected(first, second, timeout=timeout)
-            first.handler = member(OTHER)
-            self.assertRaisesRegex(Unreachable, CHANGED, call, client)
-            self.assertNotIn(OTHER, sent_ids(first) + sent_ids(second))
-            client.inspect("a")
-            self.assertEqual(sent_ids(first)[-1], OTHER)
+            lambda client: client.holder("b").acquire("a", 60, wait=0.01),
+        )
+        for call, others in itertools.product(calls, ([], [refusing(self)])):
+            client, node = self.replaced(*others, timeout=timeout)
+            self.assertRaisesRegex(Unreachable, EXPLAINED, call, client)
+            node.handler = member(OWN)
+            Client([node.endpoint, *others], timeout=TEST_TIMEOUT).inspect("a")
+            self.assertNotIn(OTHER, sent_ids(node))
 
     @with_escalation(*TIMEOUTS)
-    def test_change_to_a_cluster_without_an_id_leaves_no_id(self, timeout: float) -> None:
-        node = self.node(member(OWN))
-        client = self.connected(node, timeout=timeout)
-        node.handler = lambda it: WRONG_CLUSTER if "oarlock-cluster" in it.headers else healthy(it)
-        self.assertRaisesRegex(Unreachable, "now belong to another cluster", client.inspect, "a")
-        client.inspect("a")
+    def test_deadline_of_the_caller_names_both_clusters(self, timeout: float) -> None:
+        async def with_timeout(client: AsyncClient) -> None:
+            async with asyncio.timeout(timeout):
+                await client.inspect("a")
 
+        async def with_wait_for(client: AsyncClient) -> None:
+            await asyncio.wait_for(client.lock("a").acquire(), timeout)
+
+        dead = refusing(self)
+        _, node = self.replaced(dead)
+        client = AsyncClient([node.endpoint, dead], timeout=TEST_TIMEOUT)
+        with mock.patch("oarlock._cluster_id.warn") as warn:
+            for call in (with_timeout, with_wait_for):
+                with self.assertRaises(TimeoutError) as caught:
+                    asyncio.run(call(client))
+                printed = "".join(traceback.format_exception(caught.exception))
+                self.assertIn(f"{REJECTED}; {ADVICE}", printed)
+        warn.assert_called_once_with("%s", f"{node.endpoint}: {REJECTED}; {ADVICE}")
+
+    @unittest.skipUnless(hasattr(os, "fork"), "this system cannot fork")
     @with_escalation(*TIMEOUTS)
-    def test_any_other_endpoint_prevents_a_change(self, timeout: float) -> None:
-        for second in (refusing(self), self.node(lambda _: HANG), self.node(member(THIRD))):
-            first = self.node(member(OWN))
-            client = self.connected(first, second, timeout=timeout)
-            first.handler = member(OTHER)
-            self.assertIn(f"but this client uses cluster {OWN}", self.assert_no_change(client))
+    def test_forked_child_names_both_clusters(self, timeout: float) -> None:
+        program = (
+            "import os, sys; from oarlock import Client\n"
+            "Client(sys.argv[1]).inspect('parent')\n"
+            "if child := os.fork(): sys.exit(os.waitpid(child, 0)[1] != 0)\n"
+            "Client(sys.argv[1], timeout=float(sys.argv[2])).inspect('child')\n"
+        )
+        node = self.node(lambda it: member(OWN if "parent" in it.path else OTHER)(it))
+        self.assertRegex(run(program, node.endpoint, str(timeout)).stderr, EXPLAINED)
 
-    @with_escalation(*TIMEOUTS)
-    def test_other_result_starts_the_time_again(self, timeout: float) -> None:
-        node, replies = self.node(member(OWN)), itertools.cycle([None, CUT])
-        client = self.connected(node, timeout=timeout)
-        node.handler = lambda request: next(replies, None) or member(OTHER)(request)
-        self.assert_no_change(client)
-
-    @with_escalation(2, 6, 20)
-    def test_silent_attempt_prevents_a_change(self, timeout: float) -> None:
-        self.set(HEDGE_DELAY=0.1)
-        node, replies = self.node(member(OWN)), iter([None, HANG])
-        client = self.connected(node, timeout=timeout)
-        node.handler = lambda request: next(replies, None) or member(OTHER)(request)
-        self.assert_no_change(client)
-
-    @with_escalation(*TIMEOUTS)
-    def test_client_with_a_given_id_fails_only_the_call(self, timeout: float) -> None:
-        node = self.node(member(OWN))
-        client = Client(node.endpoint, timeout=timeout, cluster=OWN)
-        lock = client.lock("a", ttl=600).acquire()
-        node.handler = member(OTHER)
-        for _ in range(2):
-            self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "a")
-        lock.raise_if_lost()
-        self.assertEqual(set(sent_ids(node)), {OWN})
-
-    @with_escalation(*TIMEOUTS)
-    def test_client_returns_to_its_given_id_after_a_second_restore(self, timeout: float) -> None:
-        def restored_as(cluster_id: str) -> Handler:
-            def respond(request: ReceivedRequest) -> Reply:
-                if request.headers["oarlock-cluster"] != OWN:
-                    return member(cluster_id)(request)
-                headers = {"Oarlock-Cluster": cluster_id, "Oarlock-Restored-From": OWN}
-                return replace(healthy(request), headers=headers)
-
-            return respond
-
-        node = self.node(restored_as(OTHER))
-        client = Client(node.endpoint, timeout=timeout, cluster=OWN)
-        client.inspect("a")
-        node.handler = restored_as(THIRD)
-        self.assertRaisesRegex(Unreachable, f"now belong to cluster {THIRD}", client.inspect, "a")
-        client.inspect("a")
-        self.assertEqual(sent_ids(node)[-1], OWN)
-
-
-class SharedStreak(WithClusters):
-    """The rejections of concurrent calls."""
-
-    @with_escalation(*TIMEOUTS)
-    def test_call_that_never_gets_a_slot_changes_the_cluster(self, timeout: float) -> None:
+    def test_call_that_never_gets_a_slot_names_both_clusters(self) -> None:
         self.set(calls_max=lambda: 1)
-        node = self.node(member(OWN))
-        client = self.connected(node, timeout=timeout)
-        node.handler = member(OTHER)
+        client, node = self.replaced(timeout=0.1)
         with ThreadPoolExecutor() as threads:
             threads.submit(Client(node.endpoint, timeout=TEST_TIMEOUT).inspect, "patient")
             eventually("a rejection", lambda: len(node.requests("GET", "patient")) >= 2)
-            self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "queued")
+            self.assertRaisesRegex(Unreachable, EXPLAINED, client.inspect, "queued")
+            node.handler = member(OWN)
         self.assertEqual(node.requests("GET", "queued"), [])
 
-    @with_escalation(1, 2, 4)
-    def test_time_before_the_first_rejection_does_not_count(self, timeout: float) -> None:
-        def late(request: ReceivedRequest) -> Reply:
-            time.sleep(max(responds_at - time.monotonic(), 0))
-            return member(OTHER)(request)
-
-        node = self.node(member(OWN))
-        client = self.connected(node, timeout=timeout)
-        node.handler, responds_at = late, time.monotonic() + timeout / 2
-        self.assert_no_change(client)
-
     @with_escalation(*TIMEOUTS)
-    def test_response_to_another_call_prevents_a_change(self, timeout: float) -> None:
-        node = self.node(member(OWN))
-        client = self.connected(node, timeout=timeout)
-        node.handler = lambda it: member(OWN if "served" in it.path else OTHER)(it)
-        with ThreadPoolExecutor() as threads:
-            rejected = threads.submit(self.assert_no_change, client)
-            eventually("the call ends", lambda: client.inspect("served") and rejected.done())
-            rejected.result()
+    def test_response_of_the_own_cluster_withdraws_the_advice(self, timeout: float) -> None:
+        client, node = self.replaced(timeout=timeout)
+        handlers, leaderless = (
+            iter([node.handler]),
+            member(OWN, lambda _: problem("no-leader", 503)),
+        )
+        node.handler = lambda request: next(handlers, leaderless)(request)
+        with self.assertRaisesRegex(Unreachable, "no-leader") as caught:
+            client.inspect("a")
+        self.assertNotIn(ADVICE, str(caught.exception))
 
-
-class Change(WithClusters):
-    def change_cluster(self, endpoint: str) -> None:
-        """Makes calls with growing timeouts, until one has been rejected for long enough."""
-        for timeout in TIMEOUTS:
-            with self.assertRaises(Unreachable) as raised:
-                Client(endpoint, timeout=timeout).inspect("a")
-            if CHANGED in str(raised.exception):
-                return
-        self.fail(raised.exception)
-
-    def test_change_ends_all_that_began_before(self) -> None:
-        def busy(request: ReceivedRequest) -> Reply:
-            if "watch" in request.path:
-                return events(then="hang")
-            if "prefix" in request.path:
-                return Reply(200, {"locks": [{}], "cursor": "next"})
-            if "busy" in request.path:
-                return events(("queued", PLACE), then="hang") if "wait_ms" in request.body else HELD
-            return HANG if "slow" in request.path else healthy(request)
-
-        self.set(STREAM_IDLE_SECONDS=600, ATTEMPT_SECONDS_MAX=600, HEDGE_DELAY=600)
-        node, threads = self.node(member(OWN, busy)), ThreadPoolExecutor(8)
-        self.addCleanup(threads.shutdown, wait=False)
-        patient = self.connected(node, timeout=2 * TEST_TIMEOUT)
-        lock, pages = patient.lock("a", ttl=600).acquire(), patient.list()
-        next(pages)
-        watch, waiters = patient.watch("a"), engine().waits._local
-        self.addCleanup(watch.close)
-        with mock.patch("oarlock._waits.waits_max", lambda: 1):
-            queued = threads.submit(patient.campaign("busy").acquire)
-            eventually("a queued waiter", lambda: len(node.requests("POST", "busy")) == 2)
-            local = [threads.submit(patient.campaign("busy").acquire) for _ in range(2)]
-            eventually("two local waiters", lambda: sum(map(len, [*waiters.values()])) == 2)
-            slow = threads.submit(patient.lock("slow").acquire)
-            eventually("a request in flight", lambda: node.requests("POST", "slow"))
-
-            node.handler = member(OTHER)
-            self.change_cluster(node.endpoint)
-            for call in (queued, slow):
-                self.assertRaisesRegex(UnknownOutcome, CHANGED, call.result, TEST_TIMEOUT)
-            for call in local:
-                self.assertRaisesRegex(Unreachable, CHANGED, call.result, TEST_TIMEOUT)
-
-        self.assertTrue(lock._last.ended.is_set, "the loss is reported at once")
-        self.assertRaisesRegex(LockLost, CHANGED, lock.release)
-        self.assertRaisesRegex(Unreachable, CHANGED, next, pages)
-        for _ in range(2):
-            self.assertRaisesRegex(Unreachable, CHANGED, watch.next, TEST_TIMEOUT)
-        self.assertEqual(node.requests("DELETE", ""), [])
-        self.assertNotIn(OTHER, sent_ids(node))
-
-    @with_escalation(*TIMEOUTS)
-    def test_waiter_changes_the_cluster_after_an_outage(self, timeout: float) -> None:
-        replies = iter([HELD, events(("queued", PLACE))])
-
-        def emptied(request: ReceivedRequest) -> Reply:
-            reply = next(replies, None)
-            return member(OWN, lambda _: reply)(request) if reply else member(OTHER)(request)
-
-        node = self.node(emptied)
-        lock = Client(node.endpoint, timeout=timeout).lock("a", wait=TEST_TIMEOUT)
-        self.assertRaisesRegex(UnknownOutcome, CHANGED, lock.acquire)
-        self.assertLess(node.received[-1].at - node.received[0].at, TEST_TIMEOUT / 2)
-
-    @with_escalation(0.3, 1, 3)
-    def test_renewal_of_a_long_lease_changes_the_cluster(self, timeout: float) -> None:
-        node = self.node(member(OWN))
-        lock = self.connected(node, timeout=timeout).lock("a", ttl=15 * timeout).acquire()
-        node.handler = member(OTHER)
-        self.assertTrue(lock.lost.wait(TEST_TIMEOUT))
-        self.assertRaisesRegex(LockLost, CHANGED, lock.raise_if_lost)
-
-    @with_escalation(*TIMEOUTS)
-    def test_grant_is_not_returned_after_a_change_during_its_renewal(self, timeout: float) -> None:
-        def grant_once(request: ReceivedRequest) -> Reply:
-            node.handler = member(OTHER)
-            return member(OWN)(replace(request, ttl_ms=request.ttl_ms // 2))
-
-        node = self.node(grant_once)
-        lock = Client(node.endpoint, timeout=timeout).lock("a", ttl=600, wait=TEST_TIMEOUT)
-        self.assertRaisesRegex(Unreachable, CHANGED, lock.acquire)
-        self.assertNotIn(OTHER, sent_ids(node))
+    def test_wait_warns_of_another_cluster_and_continues(self) -> None:
+        client, node = self.replaced()
+        granting = member(OWN, lambda _: events(("granted", lease())))
+        handlers = iter([node.handler] * 3)
+        node.handler = lambda request: next(handlers, granting)(request)
+        with mock.patch("oarlock._cluster_id.warn") as warn:
+            client.holder("b").acquire("a", 60, wait=math.inf)
+        warn.assert_called_once_with("%s", f"{node.endpoint}: {REJECTED}; {ADVICE}")
 
 
 @unittest.skipUnless(sys.platform == "linux", "this system has one loopback address")
@@ -406,7 +297,7 @@ class Names(WithClusters):
             families = [socket.AF_INET6 if ":" in it else socket.AF_INET for it in self.addresses]
             return [
                 (family, socket.SOCK_STREAM, 6, "", (address, port))
-                for family, address in zip(families, self.addresses)
+                for family, address in zip(families, self.addresses, strict=False)
             ]
 
         patch = mock.patch.object(socket, "getaddrinfo", look_up)
@@ -420,15 +311,6 @@ class Names(WithClusters):
         node.handler = member(OTHER)
         return client, node
 
-    def add_dead_address(self, address: str, port: int) -> None:
-        """Gives the name a first address that refuses connections."""
-        self.addresses.insert(0, address)
-        # A host without IPv6 cannot bind ::1, and cannot connect to it either.
-        with contextlib.suppress(OSError):
-            taken = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
-            self.addCleanup(taken.close)
-            taken.bind((address, port))
-
     def test_rejected_call_reaches_every_address_of_a_rotating_name(self) -> None:
         client, node = self.moved(TEST_TIMEOUT)
         for address, cluster_id in (("127.0.7.2", OTHER), ("127.0.7.3", OTHER), ("127.0.7.4", OWN)):
@@ -436,38 +318,6 @@ class Names(WithClusters):
         self.addresses += ["127.0.7.2", "127.0.7.3", "::ffff:127.0.7.4"]
         self.rotates = True
         client.inspect("a")
-
-    @with_escalation(*TIMEOUTS)
-    def test_kept_address_prevents_a_change(self, timeout: float) -> None:
-        client, _ = self.moved(timeout)
-        self.error = socket.EAI_AGAIN
-        self.assertIn(REJECTED, self.assert_no_change(client))
-
-    @with_escalation(*TIMEOUTS)
-    def test_dead_address_prevents_a_change(self, timeout: float) -> None:
-        client, node = self.moved(timeout)
-        self.add_dead_address("127.0.7.2", node.port)
-        self.assert_no_change(client)
-
-    @with_escalation(*TIMEOUTS)
-    def test_dead_address_of_another_ip_version_prevents_a_change(self, timeout: float) -> None:
-        client, node = self.moved(timeout)
-        self.add_dead_address("::ffff:127.0.7.2", node.port)
-        self.assert_no_change(client)
-
-    @with_escalation(*TIMEOUTS)
-    def test_addresses_of_localhost_count_as_one(self, timeout: float) -> None:
-        client, node = self.moved(timeout)
-        self.add_dead_address("::1", node.port)
-        self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "a")
-
-    @with_escalation(*TIMEOUTS)
-    def test_change_behind_a_proxy_uses_the_lookup_of_the_proxy(self, timeout: float) -> None:
-        proxy = self.node(member(OWN))
-        client = Client("nodes.test:7", proxy=f"http://{self.host}:{proxy.port}", timeout=timeout)
-        client.inspect("a")
-        proxy.handler = member(OTHER)
-        self.assertRaisesRegex(Unreachable, CHANGED, client.inspect, "a")
 
     @with_escalation(*TIMEOUTS)
     def test_no_such_name_clears_the_kept_addresses(self, timeout: float) -> None:

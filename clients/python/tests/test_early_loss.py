@@ -146,7 +146,6 @@ class OneDeadline(WithNodes):
         for first, acquire in (
             (HELD, lambda client: client.lock("a", wait=0.01).acquire()),
             (EXPIRED, lambda client: client.lock("a").acquire()),
-            (problem("not-upgraded", 503), lambda client: client.once("a", 60, print)),
         ):
             client = Client(self.slow_node(first, timeout * 0.7).endpoint, timeout=timeout)
             # A request that outlasts the deadline is ended by the watchdog, with another message.

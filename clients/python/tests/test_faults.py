@@ -553,12 +553,6 @@ class Renewals(WithNodes):
                 node.handler = lambda _: problem("lease-gone", 410, how="forced")
                 self.assertTrue(lock.lost.wait(30))
 
-    def test_reason_is_extracted_from_the_description_of_an_older_node(self) -> None:
-        node, detail = self.node(), "the lease on `a` ended: it was force-released: runner: dead"
-        with self.assertRaises(LockLost) as caught, Client(node.endpoint).lock("a"):
-            node.handler = lambda _: problem("lease-gone", 410, how="forced", detail=detail)
-        self.assertEqual(caught.exception.reason, "runner: dead")
-
     def test_release_reports_an_undetected_loss(self) -> None:
         node = self.node()
         with self.assertRaises(LockLost):
@@ -762,18 +756,6 @@ class Waiting(WithNodes):
             pass
         waits = [it for it in node.received if "wait_ms" in it.body]
         self.assertEqual(len({wait.body["request_id"] for wait in waits}), 2)
-
-    def test_long_wait_is_resent_after_an_early_timeout(self) -> None:
-        over = vars(problem("wait-timeout", 409, lock="a"))["body"]
-        for wait in (math.inf, 9_000):
-            replies = iter([events(("refused", over))] * 2)
-            node = self.queue(
-                lambda _, all=replies: next(all, None) or events(("granted", lease()))
-            )
-            self.assertEqual(Client(node.endpoint).lock("a", wait=wait).acquire().token, 7)
-            waits = [it.body for it in node.received if "wait_ms" in it.body]
-            self.assertGreater(min(it["wait_ms"] for it in waits), 8_000_000)
-            self.assertEqual(len({it["request_id"] for it in waits}), 3)
 
     def test_released_waiter_does_not_requeue(self) -> None:
         gone = vars(problem("lease-gone", 410, how="released"))["body"]

@@ -23,7 +23,6 @@ from oarlock import (
     OarlockError,
     Refused,
     Terms,
-    _holders,
 )
 
 QUEUED = events(("queued", {"lock": "a", "lease_id": "2e" * 16, "position": 1}), then="hang")
@@ -87,30 +86,12 @@ class Requests(unittest.TestCase):
             self.assertRaisesRegex(kind, part, call)
         self.assertEqual(self.node.received, [])
 
-    def test_long_wait_of_a_named_holder_is_resent_before_it_times_out(self) -> None:
-        self.node.handler = lambda _: (
-            events(("granted", lease())) if self.node.received[2:] else QUEUED
-        )
-        with mock.patch.object(_holders, "_RESEND_AFTER", 0.2):
-            grant = Client(self.node.endpoint).holder("b").acquire("a", math.inf, wait=math.inf)
+    def test_unlimited_wait_of_a_named_holder_is_one_request(self) -> None:
+        self.node.handler = lambda _: events(("granted", lease()))
+        grant = Client(self.node.endpoint).holder("b").acquire("a", math.inf, wait=math.inf)
         self.assertEqual(grant, {"lock": "a", "token": 7})
-        bodies = [request.body for request in self.node.received]
-        self.assertEqual({(it["wait_ms"], it["ttl_ms"]) for it in bodies}, {(3_600_000, None)})
-        self.assertEqual(len({it["request_id"] for it in bodies}), len(bodies))
-
-    def test_resent_wait_is_retried_at_a_quota(self) -> None:
-        # The node rejects the stream and the plain request, because it still counts the old wait.
-        rejections = iter([problem("quota-exceeded", 429)] * 2)
-
-        def handler(request):
-            if request.body["request_id"] == self.node.received[0].body["request_id"]:
-                return QUEUED
-            return next(rejections, Reply(200, lease()))
-
-        self.node.handler = handler
-        with mock.patch.object(_holders, "_RESEND_AFTER", 0.2):
-            grant = Client(self.node.endpoint).holder("b").acquire("a", 60, wait=math.inf)
-        self.assertEqual(grant, {"lock": "a", "token": 7})
+        sent = [(it.body["wait_ms"], it.body["ttl_ms"]) for it in self.node.received]
+        self.assertEqual(sent, [(3_660 * 86_400_000, None)])
 
     def test_new_long_wait_is_rejected_at_a_quota(self) -> None:
         self.node.handler = lambda _: problem("quota-exceeded", 429)
@@ -217,7 +198,7 @@ class Pipelines(WithCluster):
                     self.name, holder=self.holder.name, wait=60, on_wait=give_up
                 ).acquire()
 
-    def test_resent_async_wait_keeps_its_queue_position(self) -> None:
+    def test_async_wait_keeps_its_queue_position(self) -> None:
         async def run() -> None:
             client = AsyncClient(self.endpoints, timeout=60)
             holder, places = client.holder(self.holder.name), asyncio.Queue()
@@ -229,13 +210,9 @@ class Pipelines(WithCluster):
                 later = asyncio.create_task(client.lock(self.name, wait=600).acquire())
                 while (await client.inspect(self.name))["queue_length"] < 2:
                     await asyncio.sleep(0.01)
-                while not places.empty():
-                    places.get_nowait()
-                self.assertEqual((await places.get()).position, 1)
             self.assertGreater((await waits)["token"], first.token)
             self.assertEqual(len((await holder.renew())["leases"]), 1)
             self.assertEqual(await holder.release(), [self.name])
             await (await later).release()
 
-        with mock.patch.object(_holders, "_RESEND_AFTER", 1.0):
-            asyncio.run(run())
+        asyncio.run(run())

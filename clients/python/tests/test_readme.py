@@ -32,7 +32,8 @@ class Readme(WithCluster):
         examples = [code for code in examples if not re.search("import pytest|psycopg", code)]
         self.assertGreaterEqual(len(examples), 6)
         with ThreadPoolExecutor() as threads:
-            for example, ended in zip(examples, threads.map(self.run_example, examples)):
+            results = threads.map(self.run_example, examples)
+            for example, ended in zip(examples, results, strict=True):
                 self.assertEqual(ended, (0, ""), example)
 
     def run_example(self, example: str) -> tuple[int, str]:

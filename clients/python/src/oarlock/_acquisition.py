@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any
 
 from ._call import Call
+from ._cluster_id import known_cluster
 from ._engine import GRACE_SECONDS, Engine, Watchdog, Work
 from ._errors import (
     LockHeld,
@@ -82,7 +83,8 @@ class Acquisition:
         #: Whether the locks stay held after the lock object is garbage-collected.
         self.outlives_object = False
         self.acquiring = Work(engine, self._acquire)
-        self.watchdog = Watchdog(self.acquiring, f"acquiring {spec.names}", timeout, spec.wait)
+        cluster, what = known_cluster(settings.source), f"acquiring {spec.names}"
+        self.watchdog = Watchdog(self.acquiring, what, timeout, spec.wait, cluster=cluster)
         self._process = os.getpid()
         self._engine = engine
         self._settings = settings
@@ -170,7 +172,8 @@ class Acquisition:
         holding = self.holding
         if holding is not None and holding.state == "lost":
             raise lost(holding)
-        warn(RELEASE_FAILED, self._spec.names, "the request timed out")
+        why = self.watchdog.cluster.explain("the request timed out")
+        warn(RELEASE_FAILED, self._spec.names, why)
 
     async def _acquire(self) -> HeldLeases:
         self._call = Call(self._timeout, self._spec.wait)
@@ -193,8 +196,6 @@ class Acquisition:
             try:
                 holding = await self._attempt(late.nodes)
             except (Unreachable, UnknownOutcome) as failed:
-                if self._call.end_reason:
-                    raise
                 error.__cause__ = failed
                 continue
             except LockHeld as rejected:
@@ -204,7 +205,7 @@ class Acquisition:
             if holding.state != "lost":
                 return holding
             await discard(holding, self._call)
-        raise error
+        raise late.nodes.cluster.explain_error(error)
 
     async def _attempt(self, nodes: Nodes) -> HeldLeases:
         try:

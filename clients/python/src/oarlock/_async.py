@@ -9,9 +9,9 @@ import contextlib
 import functools
 import inspect
 import math
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from types import MethodType, TracebackType
-from typing import Any, Callable, Generic, Literal, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from . import _clock, _holders, _requests
 from ._acquisition import Acquisition
@@ -77,8 +77,12 @@ async def _wait(call: Watchdog[Any], ends: float = math.inf) -> None:
     # Nothing may be sent if the result cannot be awaited.
     _running_loop()
     ended = call.work.begin().ended
-    while not ended.is_set and (left := ends - _clock.monotonic()) > 0:
-        await _wait_for_event(ended, min(call.next_check(), left))
+    try:
+        while not ended.is_set and (left := ends - _clock.monotonic()) > 0:
+            await _wait_for_event(ended, min(call.next_check(), left))
+    except asyncio.CancelledError as cancelled:
+        call.cluster.explain_cancellation(cancelled)
+        raise
     # Callbacks that the work has scheduled run first, and a loop of calls starves no other task.
     await asyncio.sleep(0)
 
@@ -236,9 +240,9 @@ class AsyncClient(BaseClient):
 
     async def list(self, prefix: str = "") -> AsyncIterator[LockState]:
         """Yields the locks whose names start with `prefix`."""
-        cursor, nodes_of = None, self._same_cluster()
+        cursor = None
         while True:
-            data = (await _finish(self._send(_requests.page(prefix, cursor), nodes_of))).data
+            data = (await _finish(self._send(_requests.page(prefix, cursor)))).data
             for state in data["locks"]:
                 yield state
             cursor = data.get("cursor")
@@ -449,9 +453,11 @@ class AsyncLock(BaseLock):
                     acquisition.give_up()
             except OarlockError:
                 raise
-            except BaseException:
+            except BaseException as error:
                 # A signal handler raised, possibly before the release was scheduled.
                 acquisition.end(self._finalizers)
+                if isinstance(error, asyncio.CancelledError):
+                    acquisition.watchdog.cluster.explain_cancellation(error)
                 raise
 
     async def _release_by(self, caller: asyncio.Task[Any] | None) -> None:
@@ -534,11 +540,12 @@ class _CancelScope:
     """Cancels the task that runs the body of an `async with` statement, until the body ends."""
 
     def __init__(self) -> None:
-        self._task: Any = asyncio.current_task()
+        task = asyncio.current_task()
+        assert task is not None, "the body of `async with` runs in a task"
+        self._task = task
         self._is_open = True
         self._has_cancelled = False
-        # Tasks count their cancellations since Python 3.11.
-        self._earlier: int | None = getattr(self._task, "cancelling", lambda: None)()
+        self._earlier = self._task.cancelling()
 
     def cancel(self) -> None:
         """Cancels the task once, unless it has left the body."""
@@ -564,9 +571,7 @@ class _CancelScope:
     def close(self) -> bool:
         """Ends the scope, and returns whether this scope, and nothing else, cancelled the task."""
         self._is_open = False
-        if not self._has_cancelled or self._earlier is None:
-            return self._has_cancelled
-        return bool(self._task.uncancel() <= self._earlier)
+        return self._has_cancelled and self._task.uncancel() <= self._earlier
 
 
 class _EndNotifier:

@@ -7,16 +7,14 @@ applied, so that the caller can distinguish `Unreachable` from `UnknownOutcome`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import ssl
-from collections.abc import Awaitable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Callable, TypeVar
+from typing import Any, TypeVar
 
 from . import _clock, _jwt
-from ._cluster_change import SILENT_SECONDS, RejectionStreak
 from ._cluster_id import MISDIRECTED, KnownCluster, WrongClusterError, is_wrong_cluster
 from ._connections import (
     AttemptError,
@@ -73,15 +71,10 @@ class EventStream:
     """An open response with server-sent events."""
 
     def __init__(
-        self,
-        connection: Connection,
-        response: Response,
-        rejections: RejectionStreak,
-        avoid: Callable[[], object],
+        self, connection: Connection, response: Response, avoid: Callable[[], object]
     ) -> None:
         self._connection = connection
         self._response = response
-        self._rejections = rejections
         self._avoid = avoid
         self._parser = EventParser()
 
@@ -97,8 +90,6 @@ class EventStream:
     def close(self) -> None:
         """Closes the connection."""
         self._connection.abort()
-        # The client's cluster has served the stream until now, so earlier rejections are outdated.
-        self._rejections.reset()
 
     def fail(self) -> None:
         """Closes the connection, and makes later requests prefer another node."""
@@ -142,7 +133,6 @@ class Attempt:
         self,
         connections: Connections,
         cluster: KnownCluster,
-        rejections: RejectionStreak,
         request: Request,
         endpoint: Endpoint,
         backoff: float,
@@ -159,7 +149,6 @@ class Attempt:
         self._is_hedged = False
         self._connections = connections
         self._cluster = cluster
-        self._rejections = rejections
         #: Called when the node fails, so that later requests prefer another node.
         self._avoid = avoid
         self._request = request
@@ -170,8 +159,6 @@ class Attempt:
         #: Whether a rejected event stream had an unknown outcome. The plain request that follows it
         #: is a separate copy, whose response does not resolve this.
         self._stream_is_ambiguous = False
-        #: The end of the backoff, on the monotonic clock.
-        self._starts_at = _clock.monotonic() + backoff
         #: Whether the request was sent, with any result except the error `wrong-cluster`.
         self.is_sent = False
         #: Whether a response arrived, with any status, and not from another cluster.
@@ -187,11 +174,6 @@ class Attempt:
         not have seen its reply yet.
         """
         return self._last_is_ambiguous or self._stream_is_ambiguous
-
-    @property
-    def may_reach_own_cluster(self) -> bool:
-        """Whether the attempt has a response that is not from another cluster, or is silent."""
-        return self.has_response or _clock.monotonic() - self._starts_at >= SILENT_SECONDS
 
     @property
     def will_reuse(self) -> bool:
@@ -231,9 +213,8 @@ class Attempt:
         try:
             sent_at, response = await self._send(connection, {"Accept": "text/event-stream"})
             if response.content_type == "text/event-stream":
-                self._cluster.record_response(response.status)
-                avoid = partial(self._avoid, self)
-                return EventStream(connection, response, self._rejections, avoid)
+                self._cluster.record_response()
+                return EventStream(connection, response, partial(self._avoid, self))
             self._parse_response(response.status, await self._body(response), sent_at)
             raise AttemptError(f"{self.endpoint} sent no event stream", not_a_node=True)
         except BaseException:
@@ -259,10 +240,9 @@ class Attempt:
             connection = await self._track_outcome(connecting)
         self.address, is_reusable = connection.address, False
         try:
-            with self._track_streak():
-                if connection.upgraded_as is None:
-                    await self._upgrade(connection, hedge_delay)
-                is_reusable = await self._pipeline(connection, requests, hedge_delay, listener)
+            if connection.upgraded_as is None:
+                await self._upgrade(connection, hedge_delay)
+            is_reusable = await self._pipeline(connection, requests, hedge_delay, listener)
         except WrongClusterError:
             self._avoid(self)
             raise
@@ -293,7 +273,7 @@ class Attempt:
             is_final = response.status < 500 and response.status not in (401, 403, 429)
             why = f"{self.endpoint} does not support pipelining"
             raise AttemptError(why, not_a_node=is_final)
-        self._cluster.record_response(response.status)
+        self._cluster.record_response()
 
     async def _pipeline(
         self,
@@ -309,6 +289,7 @@ class Attempt:
         while left:
             for status, body in replies.feed(await within(hedge_delay, connection.read())):
                 self.has_response = True
+                self._cluster.record_response()
                 # Except for an ended lease, the cause of a rejection would affect the next batch.
                 is_reusable &= status in (200, 404, 410)
                 data = json.loads(body) if status == 200 else {}
@@ -351,8 +332,7 @@ class Attempt:
 
     async def _track_outcome(self, work: Awaitable[T]) -> T:
         try:
-            with self._track_streak():
-                return await work
+            return await work
         except AttemptError as failed:
             # If a node has responded before, the other server is probably a gateway in front of the
             # nodes. It may have forwarded the request, whatever its status.
@@ -370,24 +350,6 @@ class Attempt:
             self._last_is_ambiguous = _has_unknown_outcome(error)
             self.is_rate_limited = is_rate_limited(error)
             raise
-
-    @contextlib.contextmanager
-    def _track_streak(self) -> Iterator[None]:
-        """Ends the streak of rejections if the attempt ends with any other result."""
-        try:
-            yield
-        except WrongClusterError:
-            raise
-        except (DeadlineError, asyncio.CancelledError):
-            # An attempt that is interrupted before it is silent has no result.
-            if self.may_reach_own_cluster:
-                self._rejections.reset()
-            raise
-        except Exception:
-            self._rejections.reset()
-            raise
-        if self.has_response:
-            self._rejections.reset()
 
     def _in_order(self, found: AddressList) -> AddressList:
         found = self._connections.idle(self.endpoint).in_order(found)
@@ -449,11 +411,9 @@ class Attempt:
         )
         try:
             self._cluster.check(str(self.endpoint), response.headers, is_rejected)
-        except WrongClusterError as foreign:
+        except WrongClusterError:
             self.is_sent = not is_rejected
-            self._rejections.record_rejection(self.endpoint, self.address, foreign.cluster_id)
             raise
-        self._rejections.reset()
 
     async def _body(self, response: Response) -> bytes:
         try:
@@ -477,20 +437,19 @@ class Attempt:
             is_reply = 200 <= status < 300 and self._request.expects in data
             is_problem = status >= 400 and "type" in data and "outcome" in data
             if is_reply or is_problem:
-                self._cluster.record_response(status)
+                self._cluster.record_response()
                 self._connections.quorum_hint.record_response(status, data.get("type"))
             if is_reply:
                 return Reply(data, sent_at)
             if is_problem:
-                is_unsupported = self._request.is_unsupported(data)
                 why = f"{self.endpoint}: {data.get('detail')}"
                 ambiguous = data["outcome"] != "not_done"
-                credentials, auth_error = self._connections.credentials, _auth_error_of(data)
+                credentials, auth_error = self._connections.credentials, data.get("auth_error")
                 if auth_error == JWT_KEY_PENDING:
                     # The fetch can take longer than a short TTL, so the retry must not wait for it.
                     # That also applies if the client has got a newer JWT of the same key meanwhile.
                     credentials.fall_back(credentials.settings)
-                if (status == 408 or status >= 500) and not is_unsupported:
+                if status == 408 or status >= 500:
                     failure = StartingError if data.get("starting") is True else AttemptError
                     raise failure(why, ambiguous=ambiguous)
                 if auth_error == JWT_EXPIRED and credentials.settings.source.id_token:
@@ -523,8 +482,7 @@ class Attempt:
                 try:
                     return self._parse_response(response.status, body, sent_at)
                 except (AttemptError, OarlockError) as error:
-                    is_final = isinstance(error, Refused) and error.type == "not-upgraded"
-                    is_busy = response.status in (429, 503) and not is_final
+                    is_busy = response.status in (429, 503)
                     if not is_busy or is_rate_limited(error) or _clock.monotonic() > sends_until:
                         raise
                     is_open = (
@@ -537,7 +495,7 @@ class Attempt:
                 # Nodes limit streams separately from plain requests.
                 connection.abort()
                 return await plain_wait.replace(self._exchange())
-            self._cluster.record_response(response.status)
+            self._cluster.record_response()
             plain_wait.close()
             events = EventParser()
             while part := await within(STREAM_IDLE_SECONDS, response.read()):
@@ -554,18 +512,6 @@ class Attempt:
             raise AttemptError(f"{self.endpoint}: {error}") from error
         finally:
             connection.abort()
-
-
-def _auth_error_of(problem: dict[str, Any]) -> object:
-    """Returns the field `auth_error`. An older node omits it, and has a phrase in `detail`."""
-    if "auth_error" in problem:
-        return problem["auth_error"]
-    kind, detail = problem["type"], str(problem.get("detail"))
-    if kind == "unauthenticated" and "JWT has expired" in detail:
-        return JWT_EXPIRED
-    if kind == "jwt-undecided" and "being fetched" in detail:
-        return JWT_KEY_PENDING
-    return None
 
 
 def _has_unknown_outcome(error: Exception) -> bool:

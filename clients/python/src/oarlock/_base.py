@@ -8,16 +8,17 @@ import inspect
 import math
 import os
 import weakref
-from collections.abc import Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Callable, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
-from . import _clock, _holders, _legacy, _requests
+from . import _clock, _holders, _requests
 from ._acquisition import Acquisition, Finalizer
 from ._attempt import Reply
 from ._call import Call
+from ._cluster_id import KnownCluster, known_cluster
 from ._durations import Duration, seconds
-from ._engine import Engine, Watchdog, Work, engine
+from ._engine import Watchdog, Work, engine
 from ._identity import Identity
 from ._jwt import quoted
 from ._locking import QueueListener, lost
@@ -31,8 +32,6 @@ from ._types import ClusterState, Event, Grant, Leader, Wanted
 from ._watch import EventSource, LeaderSource, Source
 
 T = TypeVar("T")
-#: Returns the nodes that a call uses. Runs on the background loop of the given engine.
-NodesOf = Callable[[Engine], Nodes]
 
 #: The number of enclosing leases that one request can list.
 _ENCLOSING_MAX = 256
@@ -93,9 +92,9 @@ class BaseClient:
         _requests.check_holder(name)
         return name
 
-    def _same_cluster(self) -> NodesOf:
-        """Returns a function that keeps its first result, for work that must stay in a cluster."""
-        return functools.cache(lambda background: background.nodes(self._settings))
+    @property
+    def _cluster(self) -> KnownCluster:
+        return known_cluster(self._settings.source)
 
     def _call(
         self,
@@ -103,38 +102,33 @@ class BaseClient:
         function: Callable[[Nodes], Coroutine[Any, Any, T]],
         wait: float = 0,
         is_write: bool = True,
-        nodes_of: NodesOf | None = None,
     ) -> Watchdog[T]:
         """Prepares a call for the background thread, without starting it."""
         background = engine()
 
         async def run() -> T:
-            nodes = nodes_of(background) if nodes_of else background.nodes(self._settings)
-            return await function(nodes)
+            return await function(background.nodes(self._settings))
 
-        return Watchdog(Work(background, run), what, self._timeout, wait, is_write)
+        return Watchdog(Work(background, run), what, self._timeout, wait, is_write, self._cluster)
 
-    def _send(self, request: Request, nodes_of: NodesOf | None = None) -> Watchdog[Reply]:
+    def _send(self, request: Request) -> Watchdog[Reply]:
         what = f"{request.method} {request.path.partition('?')[0]}"
         return self._call(
-            what,
-            lambda nodes: _legacy.send(nodes, request, Call(self._timeout)),
-            0,
-            request.is_write,
-            nodes_of,
+            what, lambda nodes: nodes.send(request, Call(self._timeout)), 0, request.is_write
         )
 
     def _events(
         self, name: str | None, prefix: str | None, from_revision: int | None
     ) -> Feed[Event]:
         watched = _requests.watched_prefix(name, prefix, from_revision)
-        nodes = functools.partial(self._same_cluster(), engine())
+        nodes = functools.partial(engine().nodes, self._settings)
         source = EventSource(nodes, self._timeout, watched, name is not None, from_revision)
-        return Feed(source, f"watching `{watched}`", self._timeout)
+        return Feed(source, self._cluster, f"watching `{watched}`", self._timeout)
 
     def _leaders(self, name: str) -> Feed[Leader | None]:
-        nodes = functools.partial(self._same_cluster(), engine())
-        return Feed(LeaderSource(nodes, self._timeout, name), f"observing `{name}`", self._timeout)
+        nodes = functools.partial(engine().nodes, self._settings)
+        source = LeaderSource(nodes, self._timeout, name)
+        return Feed(source, self._cluster, f"observing `{name}`", self._timeout)
 
     def _acquisition(self, spec: AcquireSpec, listener: QueueListener) -> Acquisition:
         return Acquisition(engine(), self._settings, spec, self._timeout, listener)
@@ -181,8 +175,9 @@ class BaseClient:
 class Feed(Generic[T]):
     """The caller's side of a watch. The watch is closed when this object is garbage-collected."""
 
-    def __init__(self, source: Source[T], what: str, timeout: float) -> None:
+    def __init__(self, source: Source[T], cluster: KnownCluster, what: str, timeout: float) -> None:
         self.source = source
+        self._cluster = cluster
         self._what = what
         self._timeout = timeout
         self._engine = engine()
@@ -192,7 +187,7 @@ class Feed(Generic[T]):
     def start(self) -> Watchdog[None]:
         """Prepares the call that opens the watch."""
         work = Work(self._engine, self.source.start)
-        return Watchdog(work, self._what, self._timeout, is_write=False)
+        return Watchdog(work, self._what, self._timeout, is_write=False, cluster=self._cluster)
 
     @property
     def is_ready(self) -> bool:
@@ -204,7 +199,9 @@ class Feed(Generic[T]):
         """Provides the call that waits until the watch is ready, and cancels it on exit."""
         work = Work(self._engine, self.source.fill)
         try:
-            yield Watchdog(work, self._what, self._timeout, math.inf, is_write=False)
+            yield Watchdog(
+                work, self._what, self._timeout, math.inf, is_write=False, cluster=self._cluster
+            )
         finally:
             work.cancel()
 
@@ -223,7 +220,9 @@ class Feed(Generic[T]):
     def check_deadline(self, ends: float) -> None:
         """Raises `TimeoutError` if the watch is not ready at `ends` on the monotonic clock."""
         if _clock.monotonic() >= ends and not self.is_ready:
-            raise TimeoutError("the watch received nothing before the timeout")
+            raise TimeoutError(
+                self._cluster.explain("the watch received nothing before the timeout")
+            )
 
     @property
     def is_closed(self) -> bool:

@@ -1,7 +1,7 @@
 """The state that all requests of one call share.
 
-An acquire can consist of many requests: a first one without a wait, a waiting one, their older
-forms, and more after a late grant. One deadline covers all of them.
+An acquire can consist of many requests: a first one without a wait, a waiting one, and more after
+a late grant. One deadline covers all of them.
 """
 
 from __future__ import annotations
@@ -12,23 +12,14 @@ from . import _clock
 class Call:
     """One call of the program, or one renewal, release or watch. Times are on the monotonic clock.
 
-    `timeout` is the client's option, and `wait` is the time that the call may spend in a queue.
-    `limit` replaces `timeout` as the time for a request, as for a renewal. A change of the cluster
-    still needs the whole `timeout`.
+    `timeout` is the time for a request, and `wait` is the time that the call may spend in a queue.
     """
 
-    def __init__(self, timeout: float, wait: float = 0, limit: float | None = None) -> None:
-        now = _clock.monotonic()
+    def __init__(self, timeout: float, wait: float = 0) -> None:
         self.timeout = timeout
-        self._limit = timeout if limit is None else limit
-        self.wait_ends = now + wait
+        self.wait_ends = _clock.monotonic() + wait
         #: The deadline of the whole call.
-        self.ends = self.wait_ends + self._limit
-        #: The earliest time at which the call may change the cluster.
-        self.may_change_at = now + timeout
-        #: Set once the endpoints belong to another cluster. The call must then fail, even if it
-        #: would outlast an outage.
-        self.end_reason = ""
+        self.ends = self.wait_ends + timeout
 
     @property
     def left(self) -> float:
@@ -42,4 +33,4 @@ class Call:
 
     def request_ends(self, wait: float = 0) -> float:
         """Returns the deadline of a request that starts now, and waits for `wait` seconds."""
-        return min(_clock.monotonic() + wait + self._limit, self.ends)
+        return min(_clock.monotonic() + wait + self.timeout, self.ends)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from types import TracebackType
-from typing import Any, Callable, Generic, Literal, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from . import _clock, _holders, _requests
 from ._acquisition import Acquisition
@@ -81,9 +81,9 @@ class Client(BaseClient):
     `OARLOCK_AS`. `timeout` limits each call including its retries, but excluding the time spent
     waiting for a lock.
 
-    A client uses only the cluster that it reached first, until all endpoints have belonged to
-    another one for a whole `timeout`. `cluster` names the cluster's ID in advance, and prevents
-    that change. `OARLOCK_CLUSTER` applies only if `endpoints` is omitted.
+    A client uses only the cluster that it reached first, and follows it through a restore.
+    `cluster` names the cluster's ID in advance. `OARLOCK_CLUSTER` applies only if `endpoints` is
+    omitted.
 
     `token` is an access token or a JWT. In GitHub Actions, `audience` replaces it: the client then
     fetches the job's ID token at its first call, and refreshes it in the background.
@@ -262,9 +262,9 @@ class Client(BaseClient):
 
     def list(self, prefix: str = "") -> Iterator[LockState]:
         """Yields the locks whose names start with `prefix`."""
-        cursor, nodes_of = None, self._same_cluster()
+        cursor = None
         while True:
-            data = finish(self._send(_requests.page(prefix, cursor), nodes_of)).data
+            data = finish(self._send(_requests.page(prefix, cursor))).data
             yield from data["locks"]
             cursor = data.get("cursor")
             if cursor is None:

@@ -6,9 +6,9 @@ import asyncio
 import errno
 import math
 import ssl
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Callable, TypeVar
+from typing import Any, TypeVar
 
 from . import _clock
 from ._credentials import CredentialReloader

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from datetime import timedelta
-from typing import Union
 
 from ._jwt import quoted
 
 #: Seconds as a number, or a `timedelta`.
-Duration = Union[float, timedelta]
+Duration = float | timedelta
 
 
 def seconds(value: Duration, what: str, minimum: float, maximum: float) -> float:

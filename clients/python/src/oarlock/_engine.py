@@ -18,11 +18,11 @@ import contextlib
 import errno
 import os
 import sys
-from collections.abc import Coroutine
-from typing import Any, Callable, Generic, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Generic, TypeVar
 
 from . import _clock
-from ._cluster_id import known_clusters
+from ._cluster_id import KnownCluster, known_clusters
 from ._connections import describe_exhaustion
 from ._errors import UnknownOutcome, Unreachable
 from ._event import OneShotEvent
@@ -114,9 +114,17 @@ class Watchdog(Generic[T]):
     """
 
     def __init__(
-        self, work: Work[T], what: str, timeout: float, wait: float = 0, is_write: bool = True
+        self,
+        work: Work[T],
+        what: str,
+        timeout: float,
+        wait: float = 0,
+        is_write: bool = True,
+        cluster: KnownCluster | None = None,
     ) -> None:
         self.work = work
+        #: The cluster to which the work sends its requests, if it sends any.
+        self.cluster = cluster or KnownCluster(None)
         self._what = what
         self._timeout = timeout
         self._is_write = is_write
@@ -141,7 +149,7 @@ class Watchdog(Generic[T]):
         is_running = engine.progress != self._progress
         is_overdue = now >= self._ends or not is_running
         if is_overdue and self._is_last_check:
-            raise self._expire(is_running)
+            raise self.cluster.explain_error(self._expire(is_running))
         self._is_last_check, self._progress = is_overdue, engine.progress
         engine.ping()
         delay = min(max(self._timeout, GRACE_SECONDS), self._ends - now)
@@ -208,12 +216,9 @@ class Engine:
             self.call(bool)
 
     def nodes(self, settings: Settings) -> Nodes:
-        """Returns the shared `Nodes` for these settings. Must run on the background loop.
-
-        A call must keep the result. After a change of the cluster, this returns another object.
-        """
+        """Returns the shared `Nodes` for these settings. Must run on the background loop."""
         nodes = self._nodes.get(settings.source)
-        if nodes is None or nodes.scope.end_reason:
+        if nodes is None:
             nodes = self._nodes[settings.source] = Nodes(settings, self.waits)
         nodes.connections.credentials.offer(settings)
         return nodes

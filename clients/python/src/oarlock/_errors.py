@@ -144,14 +144,6 @@ def may_be_own_grant(rejected: Refused) -> bool:
     return isinstance(rejected, LockHeld) and rejected.type != "frozen"
 
 
-def cluster_changed(reason: str, *, is_ambiguous: bool) -> OarlockError:
-    """Returns the error for a call that ends because its endpoints belong to another cluster."""
-    advice = "check the endpoints, and whether the cluster was replaced on purpose"
-    if is_ambiguous:
-        return UnknownOutcome(f"the request may have been applied, but {reason}; {advice}")
-    return Unreachable(f"{reason}; {advice}")
-
-
 def certificate_error(detail: str) -> Refused:
     """Returns the error for a client certificate that every node rejects."""
     return Refused(detail, {"type": CERTIFICATE_REFUSED, "detail": detail, "outcome": "not_done"})

@@ -11,7 +11,8 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections import deque
-from typing import Callable, Generic, TypeVar
+from collections.abc import Callable
+from typing import Generic, TypeVar
 
 from . import _clock
 from ._green import current_hub

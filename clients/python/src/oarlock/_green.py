@@ -14,7 +14,8 @@ import collections
 import importlib
 import os
 import sys
-from typing import Any, Callable, Protocol
+from collections.abc import Callable
+from typing import Any, Protocol
 
 from ._native import original
 

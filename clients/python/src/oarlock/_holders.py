@@ -9,20 +9,17 @@ arrived is not released, but only requested again.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from . import _clock
 from ._attempt import Reply
 from ._call import Call
-from ._connections import DeadlineError, within
 from ._durations import Duration
 from ._errors import Refused, UnknownOutcome, Unreachable, late_grant, may_be_own_grant
 from ._locking import QueueListener, may_requeue
 from ._nodes import BACKOFF_MAX, BACKOFF_MIN, Nodes
 from ._requests import (
-    LEGACY_WAIT_MAX,
     REQUEST_WAIT_MAX,
     AcquireSpec,
     Request,
@@ -32,10 +29,6 @@ from ._requests import (
     ttl_field,
 )
 from ._types import Grant
-
-#: A wait of more than an hour is resent at this interval, in seconds. A new request of the same
-#: holder keeps the queue position at every feature level, so no fallback is needed.
-_RESEND_AFTER = LEGACY_WAIT_MAX / 2
 
 
 async def acquire(
@@ -53,9 +46,7 @@ async def acquire(
             if grant := await _acquire_held(nodes, spec, call, listener):
                 return grant
         except (Unreachable, UnknownOutcome) as failed:
-            if call.end_reason:
-                raise
-            raise error from failed
+            raise nodes.cluster.explain_error(error) from failed
         except Refused as rejected:
             if may_be_own_grant(rejected):
                 raise error from rejected
@@ -91,44 +82,29 @@ async def _acquire_once(
 
 
 async def _wait(nodes: Nodes, spec: AcquireSpec, call: Call, listener: QueueListener) -> Reply:
-    # JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
-    wait_max = REQUEST_WAIT_MAX if nodes.connections.settings.has_jwt else LEGACY_WAIT_MAX
-    replaces_wait = False
     while True:
-        left = max(call.wait_left, 0.001)
-        wait = min(left, wait_max)
-        resend_after = _RESEND_AFTER if wait_max == LEGACY_WAIT_MAX else wait_max / 2
-        request = replace(spec.request(wait, new_request_id()), replaces_wait=replaces_wait)
-        following = nodes.follow(request, call, listener)
+        wait = min(max(call.wait_left, 0.001), REQUEST_WAIT_MAX)
         try:
-            return await (following if wait == left else within(resend_after, following))
-        except DeadlineError:
-            replaces_wait = True
+            return await nodes.follow(spec.request(wait, new_request_id()), call, listener)
         except Refused as rejected:
             if not may_requeue(rejected) or not call.wait_left:
                 raise
-            replaces_wait = False
 
 
 def renewal(holder: str, ttl: Duration | None, lock: str | None) -> Request:
     """Builds the request that renews a named holder."""
     body = _body(holder, lock)
-    if ttl is None:
-        return Request("POST", "/v1/holders/renew", "leases", body, maintains_lease=True)
-    # Without the id, a delayed duplicate could overwrite a TTL that was set later.
-    body.update(ttl_ms=ttl_field(holder_ttl(ttl)), request_id=new_request_id())
-    return Request(
-        "POST", "/v1/holders/renew", "leases", body, has_fallback=True, maintains_lease=True
-    )
+    if ttl is not None:
+        # Without the id, a delayed duplicate could overwrite a TTL that was set later.
+        body.update(ttl_ms=ttl_field(holder_ttl(ttl)), request_id=new_request_id())
+    return Request("POST", "/v1/holders/renew", "leases", body, maintains_lease=True)
 
 
 def release(holder: str, lock: str | None) -> Request:
     """Builds the request that releases one lock of a named holder, or all of them."""
     # Without the id, a delayed duplicate could release a lock that the next job has acquired.
     body = {**_body(holder, lock), "request_id": new_request_id()}
-    return Request(
-        "POST", "/v1/holders/release", "released", body, has_fallback=True, maintains_lease=True
-    )
+    return Request("POST", "/v1/holders/release", "released", body, maintains_lease=True)
 
 
 def released(reply: Reply) -> list[str]:

@@ -6,14 +6,17 @@ import asyncio
 import re
 import socket
 import ssl
-from collections.abc import Awaitable
-from typing import Callable, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
 
 from . import _clock
 from ._priority import Priority, is_urgent, set_priority
 from ._resolver import AddressList
 from ._settings import Endpoint, Settings
 from ._waits import calls_max
+
+#: The only header that the client reads as a list. A gateway may split it into multiple lines.
+RESTORED_FROM = "oarlock-restored-from"
 
 #: Maximum size of a response. A page of a lock listing is much smaller.
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
@@ -156,9 +159,20 @@ class Connection:
             if not protocol.startswith("HTTP/1.") or not code[:3].isdigit():
                 raise BadResponseError("the response is not HTTP/1.1")
             status = int(code[:3])
-            pairs = (line.partition(":") for line in rest if line)
-            headers = {name.strip().lower(): value.strip() for name, _, value in pairs}
+            headers = _parse_headers(rest)
         return Response(status, headers, self._reader)
+
+
+def _parse_headers(lines: list[str]) -> dict[str, str]:
+    """Returns the headers of a response by their lowercase names."""
+    headers: dict[str, str] = {}
+    for line in filter(None, lines):
+        name, _, value = line.partition(":")
+        name, value = name.strip().lower(), value.strip()
+        if name == RESTORED_FROM and name in headers:
+            value = f"{headers[name]},{value}"
+        headers[name] = value
+    return headers
 
 
 class Response:

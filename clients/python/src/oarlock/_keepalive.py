@@ -11,8 +11,8 @@ import asyncio
 import contextlib
 import math
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Sequence
-from typing import Any, Callable, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Protocol
 
 from . import _clock
 from ._attempt import Reply
@@ -76,11 +76,6 @@ class KeepAliveScheduler:
         if not self._grants and self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-    def report_losses(self) -> None:
-        """Reports the leases that are lost, without waiting for the next check."""
-        for one in tuple(self._grants):
-            one.check()
 
     def check_within(self, seconds: float) -> None:
         """Ensures that the next check of all leases happens within `seconds`."""

@@ -15,10 +15,10 @@ run, so a grant that does not reach the job is left to expire.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
-from typing import Any, Callable
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
 
-from . import _clock, _legacy, _ticks
+from . import _clock, _ticks
 from ._attempt import Reply
 from ._call import Call
 from ._errors import (
@@ -34,7 +34,7 @@ from ._errors import (
 from ._log import warn
 from ._nodes import Nodes
 from ._renewal import HeldLeases, leases_of
-from ._requests import LEGACY_WAIT_MAX, REQUEST_WAIT_MAX, AcquireSpec, Request, new_request_id
+from ._requests import REQUEST_WAIT_MAX, AcquireSpec, Request, new_request_id
 
 #: How long a cancelled acquire waits for its cleanup, in seconds.
 CLEANUP_SECONDS_MAX = 3.0
@@ -94,10 +94,6 @@ async def acquire(
             wait = min(max(call.wait_left, 0.001), REQUEST_WAIT_MAX)
             try:
                 return await _acquire_once(nodes, spec, request_id, call, wait, listener)
-            except WaitTimeout:
-                # Below feature level 7, a longer wait ends after an hour.
-                if wait <= LEGACY_WAIT_MAX or _clock.monotonic() >= ends:
-                    raise
             except Refused as rejected:
                 _check_requeue(spec, rejected, ends)
 
@@ -139,7 +135,7 @@ async def _acquire_once(
     """Sends one acquire request, which waits in the queues for up to `wait` seconds."""
     timeout = call.timeout
     #: The lease ids from the `queued` events, by lock name.
-    places: dict[str, str | None] = {}
+    places: dict[str, str] = {}
     #: Set once cleanup can proceed: all lease ids are known, or the request has finished.
     settled = asyncio.Event()
 
@@ -149,7 +145,7 @@ async def _acquire_once(
     cancelled = asyncio.Event()
 
     def place(event: dict[str, Any]) -> None:
-        places[str(event["lock"])] = event.get("lease_id")
+        places[str(event["lock"])] = event["lease_id"]
         if len(places) == len(spec.claims):
             settled.set()
         listener(event)
@@ -164,7 +160,7 @@ async def _acquire_once(
             raise
         request_id.replace()
         is_named = spec.identity.holder is not None
-        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold, is_named, timeout)
+        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold, is_named)
         try:
             await holding.confirm(max(call.left, LATE_GRANT_SECONDS_MIN))
         except BaseException:
@@ -180,7 +176,7 @@ async def _acquire_once(
             await _release_leases(nodes, taking.result().lease_ids, timeout)
         else:
             taking.cancel()
-            await _release_leases(nodes, filter(None, places.values()), timeout)
+            await _release_leases(nodes, places.values(), timeout)
 
     taking = asyncio.ensure_future(take())
     taking.add_done_callback(lambda _: settled.set())
@@ -195,7 +191,7 @@ async def _acquire_once(
         raise
     except UnknownOutcome:
         # The request may still be queued.
-        await _clean_up(_release_leases(nodes, filter(None, places.values()), timeout))
+        await _clean_up(_release_leases(nodes, places.values(), timeout))
         raise
     holding.keep_alive()
     return holding
@@ -211,27 +207,16 @@ async def _send_acquire(
     sent: asyncio.Event,
     cancelled: asyncio.Event,
 ) -> Reply:
-    """Sends an acquire, and then its older form if the cluster does not support it."""
-
-    async def send(request: Request, is_legacy: bool) -> Reply:
-        try:
-            if wait:
-                sent.set()
-                return await nodes.follow(request, call, listener, cancelled)
-            return await nodes.acquire(request, call, sent.set, cancelled)
-        except LockHeld as rejected:
-            if spec.tick is not None:
-                _ticks.raise_if_taken(rejected, is_legacy)
-            raise
-
     request = spec.request(wait, request_id)
     try:
-        return await send(request, is_legacy=False)
-    except Refused as rejected:
-        if not request.needs_fallback(rejected.problem):
-            raise
-    older = await _legacy.acquire_request(nodes, spec, wait, request_id, call)
-    return await send(older, is_legacy=True)
+        if wait:
+            sent.set()
+            return await nodes.follow(request, call, listener, cancelled)
+        return await nodes.acquire(request, call, sent.set, cancelled)
+    except LockHeld as rejected:
+        if spec.tick is not None:
+            _ticks.raise_if_taken(rejected)
+        raise
 
 
 async def release(holding: HeldLeases, timeout: float) -> None:
@@ -245,12 +230,11 @@ async def release(holding: HeldLeases, timeout: float) -> None:
         return
     left = holding.remaining()
     if not holding.release():
-        limit = LOST_RELEASE_SECONDS_MAX
-        await _clean_up(_release_leases(holding.nodes, holding.lease_ids, timeout, limit))
+        await _clean_up(_release_leases(holding.nodes, holding.lease_ids, LOST_RELEASE_SECONDS_MAX))
         raise lost(holding)
     try:
         limit = min(timeout, max(left, LOST_RELEASE_SECONDS_MAX))
-        await _release_leases(holding.nodes, holding.lease_ids, timeout, limit)
+        await _release_leases(holding.nodes, holding.lease_ids, limit)
     except Refused as rejected:
         if rejected.type not in _LEASE_ENDED:
             warn(RELEASE_FAILED, holding.names, rejected)
@@ -287,18 +271,13 @@ def lost(holding: HeldLeases) -> LockLost:
     )
 
 
-async def _release_leases(
-    nodes: Nodes, lease_ids: Iterable[str], timeout: float, limit: float | None = None
-) -> None:
+async def _release_leases(nodes: Nodes, lease_ids: Iterable[str], timeout: float) -> None:
     """Releases leases. For a lease that is still queued, this cancels the wait."""
-    if nodes.scope.end_reason:
-        # The leases belong to a cluster that the endpoints no longer reach.
-        return
     requests = [
         Request("DELETE", f"/v1/leases/{it}", "released", maintains_lease=True) for it in lease_ids
     ]
     replies = await asyncio.gather(
-        *(nodes.send(request, Call(timeout, limit=limit)) for request in requests),
+        *(nodes.send(request, Call(timeout)) for request in requests),
         return_exceptions=True,
     )
     for reply in replies:

@@ -15,8 +15,8 @@ import contextlib
 import logging
 import os
 from _queue import Empty, SimpleQueue
+from collections.abc import Callable
 from functools import partial
-from typing import Callable
 
 from ._escape import escape_line
 from ._event import OneShotEvent

@@ -12,8 +12,9 @@ import _socket
 import asyncio
 import sys
 from _queue import SimpleQueue
+from collections.abc import Callable
 from contextvars import Context
-from typing import Any, Callable, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from . import _clock
 from ._libc import Socket

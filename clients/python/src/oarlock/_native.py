@@ -15,8 +15,8 @@ import math
 import os
 import selectors
 import sys
-from collections.abc import Mapping
-from typing import Any, Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 #: The event bits of both `poll` and `epoll`.
 _READABLE, _WRITABLE = 0x1, 0x4

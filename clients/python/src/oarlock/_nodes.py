@@ -23,8 +23,7 @@ If every node rejects the client certificate, the call fails early, since retrie
 also does if no endpoint is an oarlock node, unless a node has responded before.
 
 A response of another cluster is a failed attempt. It counts as not applied if it is the error
-`wrong-cluster`, and otherwise as ambiguous. `_cluster_change.py` describes what happens if all
-endpoints keep responding so.
+`wrong-cluster`, and otherwise as ambiguous.
 """
 
 from __future__ import annotations
@@ -33,14 +32,13 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Coroutine, Iterator, Sequence
-from typing import Any, Callable, TypeVar
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
 
 from . import _clock
 from ._attempt import PIPELINE_UPGRADE, Attempt, EventStream, PlainWait, Reply
 from ._call import Call
-from ._cluster_change import ClusterChangedError, ClusterScope, RejectionStreak
-from ._cluster_id import KnownCluster, WrongClusterError, describe_cluster, known_clusters
+from ._cluster_id import WrongClusterError, known_cluster
 from ._connections import (
     CONNECT_SECONDS_MAX,
     AttemptError,
@@ -60,7 +58,6 @@ from ._errors import (
     UnknownOutcome,
     Unreachable,
     certificate_error,
-    cluster_changed,
 )
 from ._id_token import IdTokenRefresher
 from ._keepalive import KeepAliveScheduler
@@ -85,8 +82,8 @@ HEDGE_DELAY_GROWN_MAX = 8.0
 #: A call has at most this many open attempts. The two oldest stay open for a cluster that is merely
 #: slow, and the others are replaced in turn.
 OPEN_ATTEMPTS_MAX = 5
-#: Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
-#: client waits this many seconds before it tries again.
+#: Most proxies do not support pipelined connections. After all endpoints reject one, the client
+#: waits this many seconds before it tries again.
 PIPELINE_RETRY_SECONDS = 60.0
 #: The shortest wait that a request can specify, in seconds.
 SHORTEST_WAIT = 0.001
@@ -134,13 +131,10 @@ class Nodes:
     def __init__(self, settings: Settings, waits: WaitBudget) -> None:
         self.waits = waits
         self._endpoints = settings.endpoints
-        source = self.source = settings.source
-        self.cluster = known_clusters.setdefault(source, KnownCluster(source.cluster_id))
-        self.scope = ClusterScope()
-        self.rejections = RejectionStreak()
+        self.cluster = known_cluster(settings.source)
         self.connections = Connections(settings)
         self.id_token: IdTokenRefresher | None = None
-        if request := source.id_token:
+        if request := settings.source.id_token:
             self.id_token = IdTokenRefresher(request, self.connections.credentials)
         #: Index of the node to try first. It advances when that node fails.
         self._first = 0
@@ -156,27 +150,26 @@ class Nodes:
     async def send(self, request: Request, call: Call) -> Reply:
         """Sends a request with retries, and returns the reply."""
         slots = self._release_slots if request.maintains_lease else self._slots
-        with self._retrying(request, call) as state:
-            return await self._send_limited(state, slots)
+        return await self._send_limited(_RetryState(self, request, call), slots)
 
     async def renew(self, request: Request, call: Call, hedge_delay: float) -> Reply:
         """Sends the renewal of a lease."""
         # The renewals of new grants are not urgent, and must not take the slots of held locks.
         slots = self._renewal_slots if is_urgent() else self._release_slots
-        with self._retrying(request, call) as state:
-            # Retry until the very end: even a last-moment renewal can save the lock.
-            state.sends_until = math.inf
-            state.backoff_max = hedge_delay / 2
-            if not is_urgent():
-                return await self._send_limited(state, slots, hedge_delay)
+        state = _RetryState(self, request, call)
+        # Retry until the very end: even a last-moment renewal can save the lock.
+        state.sends_until = math.inf
+        state.backoff_max = hedge_delay / 2
+        if not is_urgent():
+            return await self._send_limited(state, slots, hedge_delay)
 
-            turn = state.turn = RenewalTurn(hedge_delay)
-            try:
-                reply = await self._send_limited(state, slots, hedge_delay)
-                self._turns.add_connection(state.served_by)
-                return reply
-            finally:
-                self._turns.end(turn)
+        turn = state.turn = RenewalTurn(hedge_delay)
+        try:
+            reply = await self._send_limited(state, slots, hedge_delay)
+            self._turns.add_connection(state.served_by)
+            return reply
+        finally:
+            self._turns.end(turn)
 
     async def send_pipelined(
         self,
@@ -210,10 +203,7 @@ class Nodes:
                 return
             attempt = self.attempt(PIPELINE_UPGRADE, endpoint, 0)
             try:
-                with self.scope.enter():
-                    await attempt.run_pipelined(requests[completed:], silence_max, note)
-                return
-            except ClusterChangedError:
+                await attempt.run_pipelined(requests[completed:], silence_max, note)
                 return
             except AttemptError as failed:
                 unsupported += failed.not_a_node
@@ -238,56 +228,26 @@ class Nodes:
         call has reported a failure. To make the rejection final, the request is sent once more with
         a wait of 1 ms. The cluster records that outcome and returns it for all copies.
         """
+        state = _RetryState(self, request, call, cancelled)
+        state.on_attempt = on_send
+        if spare := call.wait_left:
+            state.allow_wait(spare)
         try:
-            with self._retrying(request, call, cancelled) as state:
-                state.on_attempt = on_send
-                if spare := call.wait_left:
-                    state.allow_wait(spare)
-                return await self._send_limited(state, self._slots, spare=spare)
+            return await self._send_limited(state, self._slots, spare=spare)
         except LockHeld as rejected:
             if state.copies < 2:
                 raise
             state.gate.check()
+            state = _RetryState(self, request.with_wait(SHORTEST_WAIT), call)
             try:
-                with self._retrying(request.with_wait(SHORTEST_WAIT), call) as state:
-                    return await self._send_limited(state, self._slots, spare=call.wait_left)
+                return await self._send_limited(state, self._slots, spare=call.wait_left)
             except OarlockError as error:
                 if isinstance(error, Refused) and _confirms_rejection(error):
                     raise rejected from None
                 raise UnknownOutcome(
                     "the lock was held, but a node that did not respond may still grant this "
-                    f"request; such a grant expires after its TTL ({error})"
+                    f"request; such a grant expires after its TTL; {error}"
                 ) from error
-
-    @contextlib.contextmanager
-    def _retrying(
-        self, request: Request, call: Call, cancelled: asyncio.Event | None = None, wait: float = 0
-    ) -> Iterator[_RetryState]:
-        """Provides the state for the attempts of a request. Raises if the cluster changes."""
-        state = _RetryState(self, request, call, cancelled, wait)
-        try:
-            with self.scope.enter():
-                yield state
-        except ClusterChangedError as changed:
-            call.end_reason = str(changed)
-            # A client with a named cluster only returns to that ID, if it has followed a restore.
-            # Another restore of the same backup accepts it, but not the ID of the first restore.
-            next_id = self.source.cluster_id or self.rejections.cluster_id
-            if not self.scope.end_reason and next_id != self.cluster.id:
-                self._change_cluster(next_id, call.end_reason)
-            # A watch of a named cluster can continue, and must not fail again at each rejection.
-            call.may_change_at = _clock.monotonic() + call.timeout
-            raise cluster_changed(call.end_reason, is_ambiguous=state.is_ambiguous) from None
-
-    def _change_cluster(self, cluster_id: str | None, reason: str) -> None:
-        """Ends all that uses this object, and makes later calls use another cluster."""
-        successor = known_clusters[self.source] = KnownCluster(cluster_id)
-        successor.has_responded = True
-
-        self.scope.end(reason)
-        self.scheduler.report_losses()
-        self.waits.retry_all(self)
-        self.close()
 
     def close(self) -> None:
         """Closes the idle connections, and stops refreshing the ID token."""
@@ -299,7 +259,7 @@ class Nodes:
         """Waits for the first address and the first ID token."""
         await self.connections.wait_for_address(state.left)
         if state.left <= 0 and (problem := self.connections.lookup_problem()):
-            raise Unreachable(_unreachable(problem))
+            raise self.cluster.explain_error(Unreachable(_unreachable(problem)))
         if self.id_token is not None:
             await self.id_token.wait_for_token(state.left)
 
@@ -317,11 +277,11 @@ class Nodes:
             limit = state.left + min(spare, SPARE_SECONDS_MAX)
             await within(limit, slots.acquire(), lambda _: slots.release())
         except DeadlineError:
-            state.check_cluster()
-            raise Unreachable(
+            message = (
                 "the request timed out behind other requests of this process; check whether the "
                 "nodes are slow or down, or send fewer requests at once"
-            ) from None
+            )
+            raise Unreachable(self.cluster.explain(message)) from None
         queued = min(_clock.monotonic() - began, spare)
         state.postpone(queued)
         try:
@@ -367,7 +327,6 @@ class Nodes:
         finally:
             for task in waiting:
                 task.cancel()
-        state.check_cluster()
         raise state.failure()
 
     async def _wait_for_turn(
@@ -404,10 +363,8 @@ class Nodes:
 
         Passes each `queued` event to `listener`. `cancelled` closes the `SendGate`.
         """
-        with (
-            self._retrying(request, call, cancelled, request.wait) as state,
-            contextlib.closing(PlainWait()) as plain_wait,
-        ):
+        state = _RetryState(self, request, call, cancelled, request.wait)
+        with contextlib.closing(PlainWait()) as plain_wait:
             state.allow_wait(request.wait)
             await self._prepare(state)
             while (left := state.left) > 0:
@@ -419,35 +376,35 @@ class Nodes:
                     work.cancel()
                 if work.done() and (reply := await state.evaluate(work)):
                     return reply
-            state.check_cluster()
+                # A wait may have no deadline, so its error may never name another cluster.
+                self.cluster.warn_once()
             raise state.failure()
 
     async def open_stream(self, request: Request, call: Call) -> EventStream:
         """Opens an event stream at the first node that responds within the timeout."""
-        with self._retrying(request, call) as state:
-            await self._prepare(state)
-            delay = min(HEDGE_DELAY, state.left / 2)
-            while (left := state.left) > 0:
-                attempt = state.next()
-                work = state.start(attempt, attempt.open_stream(min(left, attempt.backoff + delay)))
-                try:
-                    await asyncio.wait({work})
-                except asyncio.CancelledError:
-                    if not work.cancel() and not work.exception():
-                        work.result().close()
-                    raise
-                if stream := await state.evaluate(work):
-                    return stream
-                delay = _longer(delay)
-            state.check_cluster()
-            raise state.failure()
+        state = _RetryState(self, request, call)
+        await self._prepare(state)
+        delay = min(HEDGE_DELAY, state.left / 2)
+        while (left := state.left) > 0:
+            attempt = state.next()
+            work = state.start(attempt, attempt.open_stream(min(left, attempt.backoff + delay)))
+            try:
+                await asyncio.wait({work})
+            except asyncio.CancelledError:
+                if not work.cancel() and not work.exception():
+                    work.result().close()
+                raise
+            if stream := await state.evaluate(work):
+                return stream
+            delay = _longer(delay)
+        raise state.failure()
 
     async def each(self, request: Request, call: Call, node_limit: float) -> list[Reply]:
         """Sends a request to all nodes, and returns the replies that arrive within `node_limit`."""
 
         async def send(endpoint: Endpoint) -> Reply:
             limit = min(call.left, node_limit)
-            state = _RetryState(self, request, Call(call.timeout, limit=limit))
+            state = _RetryState(self, request, Call(limit))
             while True:
                 try:
                     return await self.attempt(request, endpoint, 0).run(state.left)
@@ -455,9 +412,8 @@ class Nodes:
                     if not await state.outwait_rate_limit(rejected):
                         raise
 
-        with self._retrying(request, call) as overall:
-            await self._prepare(overall)
-            found = await asyncio.gather(*map(send, self._endpoints), return_exceptions=True)
+        await self._prepare(_RetryState(self, request, call))
+        found = await asyncio.gather(*map(send, self._endpoints), return_exceptions=True)
         for reply in found:
             if isinstance(reply, BaseException) and not isinstance(reply, AttemptError):
                 raise reply
@@ -465,18 +421,13 @@ class Nodes:
             return replies
 
         if all(isinstance(failed, WrongClusterError) for failed in found):
-            # Only retries reach the other addresses of a name, or find a replaced cluster.
+            # Only retries reach the other addresses of a name.
             return [await self.send(request, call)]
         if isinstance(found[0], ExhaustedError):
             raise Unreachable(str(found[0]))
         starting = [failed for failed in found if isinstance(failed, StartingError)]
-        why = self.with_last_rejection(str((starting or found)[0]))
-        raise Unreachable(_unreachable(why, is_starting=bool(starting)))
-
-    def with_last_rejection(self, why: str) -> str:
-        """Adds a response of another cluster to a reason, since a later failure would hide it."""
-        rejection = self.cluster.last_rejection
-        return why if rejection in why else f"{why}; {rejection}"
+        why = str((starting or found)[0])
+        raise Unreachable(self.cluster.explain(_unreachable(why, is_starting=bool(starting))))
 
     def avoid(self, failed: Attempt) -> None:
         """Makes later calls start at another node, and later attempts use another address."""
@@ -513,7 +464,6 @@ class Nodes:
         return Attempt(
             self.connections,
             self.cluster,
-            self.rejections,
             request,
             endpoint,
             backoff,
@@ -626,8 +576,6 @@ class _RetryState:
         try:
             return task.result()
         except AttemptError as failed:
-            if isinstance(failed, WrongClusterError):
-                self.check_cluster()
             # An attempt that the deadline has interrupted must not hide the actual cause.
             if self.left > 0 or self._why == _NO_RESPONSE:
                 self._why, self._is_exhausted = str(failed), isinstance(failed, ExhaustedError)
@@ -641,8 +589,7 @@ class _RetryState:
         except Refused as rejected:
             if await self.outwait_rate_limit(rejected):
                 return None
-            may_be_queued = self.is_ambiguous or self.request.replaces_wait
-            if may_be_queued and self.request.wait and is_at_quota(rejected):
+            if self.is_ambiguous and self.request.wait and is_at_quota(rejected):
                 # The request may be queued, and the node may still count an earlier copy whose
                 # connection has just closed.
                 self._why = str(rejected)
@@ -667,18 +614,6 @@ class _RetryState:
         ):
             raise certificate_error(self._certificate_error)
         return None
-
-    def check_cluster(self) -> None:
-        """Raises `ClusterChangedError` if the endpoints belong to another cluster by now."""
-        if _clock.monotonic() < self._call.may_change_at:
-            return
-        if any(attempt.may_reach_own_cluster for attempt in self._open.values()):
-            return
-
-        nodes, rejections = self._nodes, self._nodes.rejections
-        if rejections.is_conclusive(nodes.source, self._call.timeout):
-            other, own = describe_cluster(rejections.cluster_id), describe_cluster(nodes.cluster.id)
-            raise ClusterChangedError(f"the endpoints now belong to {other}, not to {own}")
 
     async def outwait_rate_limit(self, rejected: Refused) -> bool:
         """Sleeps after a rate rejection, and returns whether to send the request again."""
@@ -720,7 +655,9 @@ class _RetryState:
 
     def failure(self, why: str = "") -> OarlockError:
         """Returns the error for a call that got no definite response."""
-        why = self._nodes.with_last_rejection(why or self._why)
+        return self._nodes.cluster.explain_error(self._describe_failure(why or self._why))
+
+    def _describe_failure(self, why: str) -> OarlockError:
         if self._starting_reason not in why:
             why = f"{self._starting_reason}; {why}"
         if (hint := self._nodes.connections.quorum_hint.text) and not self._is_exhausted:

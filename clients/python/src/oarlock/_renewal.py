@@ -1,7 +1,7 @@
 """Renews the leases of one grant, and decides when they are considered lost.
 
-    held ---- release ------------------------------------------------> released
-      `----- not renewed in time, revoked, or the cluster changed ----> lost
+    held ---- release --------------------------> released
+      `----- not renewed in time, or revoked ---> lost
 
 Both end states are final. Every read of the state compares the deadline with the clock. A program
 that resumes from a long pause therefore sees the loss immediately, even before the background
@@ -22,7 +22,6 @@ from typing import Any
 from . import _clock
 from ._attempt import Reply
 from ._call import Call
-from ._cluster_change import SILENT_SECONDS
 from ._connections import DeadlineError, within
 from ._durations import milliseconds
 from ._errors import Refused, UnknownOutcome, Unreachable
@@ -47,7 +46,7 @@ RENEW_INTERVAL_MIN = 0.005
 FRESH_FRACTIONS = (0.9, 0.5, 0.25)
 #: A renewal is hedged after this fraction of the TTL, within bounds in seconds. The fraction must
 #: stay below 1/12, which is all that remains after an outage of a quarter of the TTL.
-HEDGE_FRACTION, HEDGE_DELAY_MIN, HEDGE_DELAY_MAX = 1 / 20, 0.01, SILENT_SECONDS
+HEDGE_FRACTION, HEDGE_DELAY_MIN, HEDGE_DELAY_MAX = 1 / 20, 0.01, 1.0
 
 # The global generator belongs to the program, which may have seeded it. `SystemRandom` would
 # release the GIL for each lock.
@@ -114,7 +113,6 @@ class HeldLeases:
         ttl: float,
         max_hold: float | None,
         is_named: bool,
-        timeout: float,
     ) -> None:
         self.leases = leases
         #: Whether the leases expire because of `max_hold`, so that renewals cannot extend them.
@@ -126,8 +124,6 @@ class HeldLeases:
         #: Set when the leases are lost or released.
         self.ended = OneShotEvent()
         self.nodes = nodes
-        #: The client's timeout, after which a renewal may change the cluster.
-        self._timeout = timeout
         self._process = os.getpid()
         #: The maximum lifetime of a lease without a renewal, in seconds.
         self._ttl = ttl if max_hold is None else min(ttl, max_hold)
@@ -156,7 +152,7 @@ class HeldLeases:
     @property
     def state(self) -> str:
         """The current state in this process: `held`, `lost` or `released`."""
-        if self._state == "held" and (self.is_inherited or self.nodes.scope.end_reason):
+        if self._state == "held" and self.is_inherited:
             return "lost"
         if self._state == "held" and (self._expired or self._left() <= 0):
             # The loss is final, even if a renewal response is being processed concurrently.
@@ -172,13 +168,11 @@ class HeldLeases:
 
         # The program may see the loss before the background thread has recorded its reason.
         nodes = self.nodes
-        if nodes.scope.end_reason:
-            return nodes.scope.end_reason
         if not self._reason.startswith(_NOT_RENEWED):
             return self._reason
         cause = nodes.connections.exhaustion or nodes.connections.quorum_hint.text
         has_cause = cause and self._reason == _NOT_RENEWED
-        return nodes.with_last_rejection(f"{self._reason}: {cause}" if has_cause else self._reason)
+        return nodes.cluster.explain(f"{self._reason}: {cause}" if has_cause else self._reason)
 
     def remaining(self) -> float:
         """Returns the seconds until the leases are considered lost, unless they are renewed."""
@@ -226,9 +220,7 @@ class HeldLeases:
         self.how = gone.problem.get("how")
         self._reason = _HOW.get(str(self.how), str(gone))
         if self.how == "forced":
-            # Older nodes have the operator's reason only in the description.
-            described = str(gone.problem.get("detail")).partition("it was force-released: ")[2]
-            self.force_reason = gone.problem.get("reason") or described or None
+            self.force_reason = gone.problem.get("reason") or None
         if self.force_reason is not None:
             self._reason += f" (reason: {self.force_reason})"
 
@@ -298,7 +290,7 @@ class HeldLeases:
         ends = _clock.now() + limit
         while True:
             try:
-                call = Call(self._timeout, limit=ends - _clock.now())
+                call = Call(ends - _clock.now())
                 reply = await self.nodes.renew(_renewal(lease), call, self.hedge_delay)
                 break
             except (Refused, UnknownOutcome, Unreachable) as error:
@@ -308,7 +300,7 @@ class HeldLeases:
                     if error.type in _GONE:
                         raise
                     self._reason = f"{_NOT_RENEWED}: {error}"
-                if _clock.now() >= ends or self.nodes.scope.end_reason:
+                if _clock.now() >= ends:
                     raise
                 if self.is_delivered:
                     warn("renewal of lock `%s` failed, retrying: %s", lease.name, error)

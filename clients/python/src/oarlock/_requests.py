@@ -25,12 +25,6 @@ HOLDER_TTL_MAX = 366 * 86_400.0
 RENEWED_TTL_MIN = 0.5
 #: The longest wait that one request can specify: ten years.
 REQUEST_WAIT_MAX = 3_660 * 86_400.0
-#: Below this feature level, the client sends the older forms in `_legacy.py`.
-FEATURE_LEVEL = 7
-#: The feature level that `Terms.pipeline` needs.
-PIPELINE_LEVEL = 8
-#: Below feature level 7, the wait of one request ends after an hour.
-LEGACY_WAIT_MAX = 3_600.0
 LOCK_DELAY_MAX = 3_600.0
 LOCKS_MAX = 64
 
@@ -51,13 +45,8 @@ class Request:
     body: Mapping[str, Any] | None = None
     #: Whether it is safe to send the request more than once.
     idempotent: bool = True
-    #: Whether the request needs feature level 7, and has an older form in `_legacy.py`. If so,
-    #: `not-upgraded` from an older cluster is returned to the caller instead of being retried.
-    has_fallback: bool = False
     #: Whether the request releases or renews, and so must not wait behind acquires and reads.
     maintains_lease: bool = False
-    #: Whether the request continues a named holder's wait, whose connection has just been closed.
-    replaces_wait: bool = False
 
     @property
     def is_write(self) -> bool:
@@ -69,19 +58,6 @@ class Request:
         """The seconds for which an acquire waits in the cluster's queue."""
         return float((self.body or {}).get("wait_ms", 0)) / 1000
 
-    def is_unsupported(self, problem: Mapping[str, Any]) -> bool:
-        """Returns whether only an upgrade of the cluster can help, so that a retry is pointless."""
-        # A pipeline has no older form: without it, the builds of all pipelines would be compared.
-        if "pipeline" in (self.body or {}) and problem.get("type") == "not-upgraded":
-            return _is_below(problem, PIPELINE_LEVEL)
-        return self.needs_fallback(problem)
-
-    def needs_fallback(self, problem: Mapping[str, Any]) -> bool:
-        """Returns whether the cluster may have rejected the request only because it is too old."""
-        if not self.has_fallback or problem.get("type") not in ("bad-request", "not-upgraded"):
-            return False
-        return _is_below(problem, FEATURE_LEVEL)
-
     def with_wait(self, wait: float) -> Request:
         """Returns a copy of an acquire with the same request id and a different wait."""
         return replace(self, body={**(self.body or {}), "wait_ms": milliseconds(wait)})
@@ -89,13 +65,6 @@ class Request:
     def encoded(self) -> bytes:
         """Returns the serialized body."""
         return b"" if self.body is None else json.dumps(self.body).encode()
-
-
-def _is_below(problem: Mapping[str, Any], needed_level: int) -> bool:
-    """Returns whether a rejection comes from a cluster below a feature level."""
-    # Older nodes do not report the level.
-    level = problem.get("feature_level")
-    return not isinstance(level, int) or level < needed_level
 
 
 @dataclass(frozen=True)
@@ -179,13 +148,12 @@ class AcquireSpec:
             body.update(wait_ms=max(milliseconds(wait), 1), grace_ms=GRACE_MS)
         if self.tick is not None:
             body["once"] = self.tick.fields()
-        is_new = self.identity.is_inherited or self.tick is not None or wait > LEGACY_WAIT_MAX
         if self.is_multi:
             body["locks"] = [{"name": claim.name, **claim.fields()} for claim in self.claims]
-            return Request("POST", "/v1/locks", "leases", body, has_fallback=is_new)
+            return Request("POST", "/v1/locks", "leases", body)
         only = self.claims[0]
         body.update(only.fields())
-        return Request("POST", lock_path(only.name), "lease_id", body, has_fallback=is_new)
+        return Request("POST", lock_path(only.name), "lease_id", body)
 
 
 def check_acquire(claims: Iterable[Claim], owner: str | None, metadata: Mapping[str, str]) -> None:
@@ -318,11 +286,6 @@ def inspect(name: str, stale: bool) -> Request:
     check_name(name)
     _limits.check_existing_name(name)
     return Request("GET", lock_path(name) + ("?consistency=stale" if stale else ""), "lock")
-
-
-def holder_state(name: str) -> Request:
-    """Builds the request for the state of a named holder."""
-    return Request("GET", "/v1/holders?as=" + quote(name, safe=""), "leases")
 
 
 def page(prefix: str, cursor: str | None) -> Request:

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Callable
+from typing import Any
 
 from . import _clock
 from ._native import original
@@ -41,8 +41,6 @@ class Resolver:
         self._lookups: dict[str, tuple[asyncio.Future[None], float]] = {}
         #: The error of the last lookup that failed, by name.
         self._errors: dict[str, Exception] = {}
-        #: The end time and the result of each name's latest finished lookup, if that succeeded.
-        self._confirmed: dict[str, tuple[float, AddressList]] = {}
 
     async def resolve(self, endpoint: Endpoint) -> AddressList:
         """Returns the addresses for a new connection, or raises `OSError` if there are none yet."""
@@ -59,16 +57,6 @@ class Resolver:
         if found is None:
             raise OSError(getattr(self._errors.get(host), "errno", None), self.problem([endpoint]))
         return [(*kind, (target[0], port, *target[2:])) for *kind, target in found]
-
-    @staticmethod
-    def needs_lookup(endpoint: Endpoint) -> bool:
-        """Returns whether the host of an endpoint is a name."""
-        return not _is_address(endpoint.host)
-
-    def confirmed_since(self, endpoint: Endpoint, since: float) -> AddressList:
-        """Returns the addresses of the latest finished lookup, if it succeeded after `since`."""
-        finished_at, found = self._confirmed.get(endpoint.host, (since, []))
-        return found if finished_at >= since else []
 
     async def wait_for_any(self, endpoints: Iterable[Endpoint], limit: float) -> bool:
         """Looks up all endpoints that have no address, and waits until one of them has.
@@ -118,12 +106,10 @@ class Resolver:
                 raise socket.gaierror(socket.EAI_NONAME, "the name has no address")
         except (OSError, ValueError) as error:
             self._errors[host] = error
-            self._confirmed.pop(host, None)
             if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
                 _addresses.pop(host, None)
         else:
             _addresses[host] = found
-            self._confirmed[host] = (_clock.monotonic(), found)
 
 
 def _is_address(host: str) -> bool:

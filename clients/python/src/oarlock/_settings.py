@@ -15,7 +15,6 @@ import re
 import ssl
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Union
 from urllib.parse import quote, unquote
 
 from . import _clock, _jwt, _pem
@@ -34,7 +33,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]/?#@]+)\]|([^:\[\]/?#@]+))(?::([0-9]{1,5}))?")
 _PATH = re.compile(r"[A-Za-z0-9._~!$&'()*+;=:@%/-]*")
 
-PathLike = Union[str, "os.PathLike[str]"]
+PathLike = str | os.PathLike[str]
 
 
 @dataclass(frozen=True)
@@ -170,11 +169,6 @@ class Settings:
     insecure: bool
     tls: ssl.SSLContext | None = field(repr=False, compare=False)
     read_at: float = field(repr=False, compare=False)
-
-    @property
-    def has_jwt(self) -> bool:
-        """Whether the client authenticates with a JWT."""
-        return self.source.id_token is not None or bool(_jwt.find_all(self.token or ""))
 
     @property
     def would_leak(self) -> bool:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TypeVar, Union
+from typing import TypeVar
 
 from . import _clock
 from ._acquisition import Acquisition
@@ -77,7 +77,7 @@ class FixedGrant:
 
 
 #: What a signal describes. `None` stands for a lock object that was never acquired.
-Subject = Union[Acquisition, FixedGrant, None]
+Subject = Acquisition | FixedGrant | None
 
 
 class BaseSignal:

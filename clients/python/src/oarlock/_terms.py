@@ -15,7 +15,7 @@ PRIORITY_MAX = 9
 
 @dataclass(frozen=True)
 class Terms:
-    """Options of an acquire. They require release 0.2 or later on all nodes.
+    """Options of an acquire.
 
     build: the number of the build to deploy. It replaces older builds in the queue, and no older
         build is granted after it. Those requests raise `Refused` with the type `superseded`.
@@ -30,7 +30,7 @@ class Terms:
         `force`.
     reason: why the program needs the lock. Clients that wait or are rejected see it.
     pipeline: the name of the pipeline that `build` belongs to. Only builds of one pipeline are
-        compared. A cluster below feature level 8 rejects it.
+        compared.
     """
 
     build: int | None = None

@@ -15,11 +15,11 @@ from typing import Any
 
 from ._durations import Duration, milliseconds, seconds
 from ._errors import LockHeld
-from ._identity import NAME_KEY
 from ._log import warn
 
 PERIOD_MIN, PERIOD_MAX = 1.0, 366 * 86_400.0
-#: The metadata key with which a cluster below feature level 7 marks the lease of a scheduled run.
+#: The metadata key that marks a scheduled run which has a minimum hold time in place of a tick, as
+#: that of a shared lock does.
 _ONCE_KEY = "oarlock.once"
 
 
@@ -46,17 +46,15 @@ class TickTakenError(LockHeld):
     """Another client runs or ran the job. `once` returns `False` instead of raising this."""
 
 
-def raise_if_taken(rejected: LockHeld, is_legacy: bool) -> None:
+def raise_if_taken(rejected: LockHeld) -> None:
     """Raises `TickTakenError` if a rejection means that another client runs or ran the job.
 
-    Any other rejection means that no client does, and must reach the caller. `is_legacy` is true if
-    the request had a minimum hold time instead of a tick. Nodes that need this form do not mark
-    scheduled runs, so any holder without a name is assumed to be one.
+    Any other rejection means that no client does, and must reach the caller.
     """
     problem = rejected.problem
     if rejected.type == "lock-held":
         metadata = [holder.get("metadata") or {} for holder in problem.get("holders") or []]
-        is_running = any(_ONCE_KEY in it or (is_legacy and NAME_KEY not in it) for it in metadata)
+        is_running = any(_ONCE_KEY in it for it in metadata)
         if previous := problem.get("tick"):
             text = "skipping this run of `%s`: %s is still running the previous one"
             warn(text, problem.get("lock"), previous.get("owner"))

@@ -16,8 +16,8 @@ import asyncio
 import math
 import sys
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Hashable
-from typing import Callable, TypeVar
+from collections.abc import Awaitable, Callable, Hashable
+from typing import TypeVar
 
 from . import _clock
 from ._call import Call
@@ -26,7 +26,6 @@ from ._errors import (
     Refused,
     UnknownOutcome,
     Unreachable,
-    cluster_changed,
     is_worth_waiting,
     rejection,
 )
@@ -138,9 +137,6 @@ class WaitBudget:
                     # Like a wait in the cluster's queue, this one outlasts an outage. An unknown
                     # outcome stays unknown until a node responds.
                     error = error if isinstance(error, UnknownOutcome) else failed
-                    if call.end_reason:
-                        is_ambiguous = isinstance(error, UnknownOutcome)
-                        raise cluster_changed(call.end_reason, is_ambiguous=is_ambiguous) from None
                 else:
                     # A shared lock or a semaphore may have capacity for the next waiter too.
                     asyncio.get_running_loop().call_soon(self.retry, key)
@@ -157,13 +153,6 @@ class WaitBudget:
         """Makes the first waiter of an unqueued lock retry now, because the lock may be free."""
         if key in self._unqueued:
             next(iter(self._local[key])).woken.set()
-
-    def retry_all(self, cluster: Hashable) -> None:
-        """Makes all local waiters of a cluster retry now, so that they see the cluster's end."""
-        for (waited_at, _), waiters in self._local.items():
-            if waited_at is cluster:
-                for waiter in waiters:
-                    waiter.woken.set()
 
     def _leave(self, key: Key, waiter: _Waiter) -> None:
         if waiter.has_connection:

@@ -3,8 +3,6 @@
 A source reads ahead of its consumer, so that `next(0)` finds what has arrived. Its memory is
 bounded: a watch stops reading when its buffer is full, and the node then reports a gap if the
 consumer falls too far behind. An observer stores only the first leader and the latest one.
-
-A source stays with the cluster in which it started. After a change, all its reads fail.
 """
 
 from __future__ import annotations
@@ -13,15 +11,15 @@ import asyncio
 import json
 import math
 from collections import deque
-from typing import Any, Callable, Generic, Optional, TypeVar
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
 from urllib.parse import quote, urlencode
 
 from . import _limits, _requests
 from ._attempt import EventStream
 from ._call import Call
-from ._cluster_change import ClusterChangedError
 from ._connections import AttemptError
-from ._errors import Refused, cluster_changed
+from ._errors import Refused
 from ._http import Frame
 from ._nodes import Nodes
 from ._requests import Request
@@ -176,14 +174,8 @@ class EventSource(Source[Event]):
             await self._open()
             return
         try:
-            with self._nodes().scope.enter():
-                frames = await stream.read()
-            for frame in frames:
+            for frame in await stream.read():
                 self._accept(frame)
-        except ClusterChangedError as changed:
-            self._stream = None
-            stream.close()
-            raise cluster_changed(str(changed), is_ambiguous=False) from None
         except (AttemptError, ValueError):
             self._stream = None
             stream.fail()
@@ -237,7 +229,7 @@ class EventSource(Source[Event]):
             self._stream.close()
 
 
-class LeaderSource(Source[Optional[Leader]]):
+class LeaderSource(Source[Leader | None]):
     """The holder of a lock: first the current one, and then each change.
 
     Events and reconnects only trigger a read of the lock. The result is therefore also correct

@@ -28,10 +28,10 @@ import contextlib
 import json
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, MutableMapping
 from http import HTTPStatus
 from importlib import resources
-from typing import Any, Callable
+from typing import Any
 
 from . import _transactions
 from ._errors import OarlockError

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 from collections.abc import AsyncGenerator, Iterable
-from typing import Union
 from urllib.parse import parse_qsl, unquote
 
 from .._connections import DeadlineError, within
@@ -17,7 +16,7 @@ from ._table import Acquire, Json, Lease, LockTable, ProblemError
 from ._ticks import TickRecord
 
 #: A JSON body, or the chunks of an event stream.
-Result = Union[Json, AsyncGenerator[str, None]]
+Result = Json | AsyncGenerator[str, None]
 
 #: Seconds between the heartbeats of an idle event stream.
 HEARTBEAT_SECONDS = 5.0

@@ -8,16 +8,19 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
-from typing import Any, Callable
+from datetime import UTC, datetime
+from typing import Any
 
 from .. import _clock
 from .._limits import stored_metadata
-from .._requests import FEATURE_LEVEL
 from ._ticks import TickRecord
 
 Json = dict[str, Any]
+
+#: The level that the fake reports in `bad-request`, as a node does.
+FEATURE_LEVEL = 9
 
 
 class ProblemError(Exception):
@@ -189,7 +192,7 @@ class LockTable:
             self._last_token += 1
             lease.token = lock.last_token = self._last_token
             lease.since = _clock.monotonic()
-            lease.granted_at = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+            lease.granted_at = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             lock.holders.append(lease)
             self.renew(lease)
             self._publish("granted", lease)
