@@ -9,7 +9,7 @@ const { performance } = require("./builtins.js");
 const { once } = require("./builtins.js").events;
 
 const { TunnelError } = require("./agent.js");
-const { WrongClusterError } = require("./binding.js");
+const { WrongClusterError } = require("./clusterid.js");
 const { clock, sleep } = require("./clock.js");
 const {
   certificateAdvice,
@@ -21,7 +21,6 @@ const {
 } = require("./connection.js");
 const { OarlockError, Refused, rejectionError } = require("./errors.js");
 const { maskJwts } = require("./jwt.js");
-const { isUnsupported } = require("./legacy.js");
 const { recordExhaustion } = require("./limits.js");
 const { isRateLimited } = require("./rate.js");
 const { startTimer } = require("./timer.js");
@@ -104,8 +103,8 @@ class Attempt {
   sends = 0;
   /** Whether the node sent a response, with any status. That of another cluster does not count. */
   hasResponse = false;
-  /** @type {WrongClusterError | undefined} Set if the attempt ended at another cluster. */
-  wrongCluster;
+  /** Whether the attempt ended at another cluster. */
+  isWrongCluster = false;
   /** Whether the call has tried this endpoint before, so that it needs a new connection. */
   isRetry = false;
   /**
@@ -143,8 +142,6 @@ class Attempt {
     this.#request = request;
     this.endpoint = endpoint;
     this.backoff = backoff;
-    /** The `performance.now()` at which the backoff ends. */
-    this.startsAt = performance.now() + backoff;
     this.#isBackground = isBackground;
   }
 
@@ -196,7 +193,6 @@ class Attempt {
   /** @param {AttemptError} why */
   #end(why) {
     if (!this.#isOver && !this.#stop.signal.aborted) {
-      this.#connections.streak.recordStopped(this.startsAt);
       this.#stop.abort(why);
     }
   }
@@ -204,7 +200,6 @@ class Attempt {
   /** @param {() => Promise<Reply>} work */
   async #run(work) {
     this.#gate?.givenUp?.addEventListener("abort", this.#cancelIfGateIsClosed);
-    const removeListener = this.#connections.binding.onEnd(() => this.cancel());
     try {
       this.#cancelIfGateIsClosed();
       const { signal } = this.#stop;
@@ -217,7 +212,6 @@ class Attempt {
       this.#isLastAmbiguous &&= !wasNotApplied(this.error);
     }
     this.#gate?.givenUp?.removeEventListener("abort", this.#cancelIfGateIsClosed);
-    removeListener();
     this.#isOver = true;
     return this;
   }
@@ -236,11 +230,8 @@ class Attempt {
         return await work();
       } catch (error) {
         if (error instanceof WrongClusterError) {
-          this.wrongCluster = error;
+          this.isWrongCluster = true;
           throw error;
-        }
-        if (!this.#stop.signal.aborted) {
-          this.#connections.streak.end();
         }
         const isRejection = isAuthError(error);
         // A node that rejects a certificate may reset the connection before we can read the TLS
@@ -281,12 +272,12 @@ class Attempt {
     }
     if (error instanceof WrongClusterError) {
       const isDone = error.wasNotApplied ? false : undefined;
-      return new AttemptError(`${this.endpoint.text}: ${error.message}`, { isDone });
+      return new AttemptError(error.message, { isDone });
     }
     const found = /** @type {Error & { code?: string }} */ (error);
     recordExhaustion(found);
     if (error instanceof TunnelError) {
-      const isForeign = error.isDenied && !this.#connections.binding.hasReachedNode;
+      const isForeign = error.isDenied && !this.#connections.knownCluster.hasReachedNode;
       const why = `${this.endpoint.text}: ${error.message}`;
       return new AttemptError(why, { isForeign, isDone: false });
     }
@@ -307,7 +298,7 @@ class Attempt {
    * @param {boolean} looksForeign Whether the response suggests a server that is not a node.
    */
   #unknownFailure(why, looksForeign) {
-    const isForeign = looksForeign && !this.#connections.binding.hasReachedNode;
+    const isForeign = looksForeign && !this.#connections.knownCluster.hasReachedNode;
     return new AttemptError(`${this.endpoint.text}: ${why}`, {
       isForeign,
       isDone: isForeign ? false : undefined,
@@ -356,8 +347,7 @@ class Attempt {
         return this.#parse(response, body, sentAt);
       } catch (error) {
         const isBusy = response.statusCode === 429 || response.statusCode === 503;
-        const isFinal = error instanceof Refused && error.type === "not-upgraded";
-        if (!isBusy || isFinal || isRateLimited(error) || performance.now() > sendsUntil) {
+        if (!isBusy || isRateLimited(error) || performance.now() > sendsUntil) {
           throw error;
         }
         this.#isEarlierAmbiguous ||= !wasNotApplied(error);
@@ -409,7 +399,7 @@ class Attempt {
     this.hasResponse = true;
 
     if (accept === EVENT_STREAM && isEventStream(response)) {
-      this.#connections.binding.hasReachedNode = true;
+      this.#connections.knownCluster.recordResponse();
       return { response, body: undefined, sentAt };
     }
     return { response, body: body ?? await readAll(response), sentAt };
@@ -508,34 +498,32 @@ class Attempt {
       const isReply = status >= 200 && status < 300 && this.#request.expects in data;
       const isProblem = status >= 400 && "type" in data && "outcome" in data;
       if (isReply || isProblem) {
-        this.#connections.binding.hasReachedNode = true;
+        this.#connections.knownCluster.recordResponse();
         this.#connections.quorumHint.recordResponse(status, data.type);
       }
       if (isReply) {
         return { data, sentAt };
       }
       if (isProblem) {
-        const rejection = rejectionError(data);
         const why = `${this.endpoint.text}: ${data.detail}`;
         const isDone = data.outcome === "not_done" ? false : undefined;
         const { credentials } = this.#connections;
-        const authError = authErrorOf(data);
-        if (authError === JWT_KEY_PENDING) {
+        if (data.auth_error === JWT_KEY_PENDING) {
           // The fetch can take longer than a short TTL, so the retry must not wait for it.
           // That also applies if the client has got a newer JWT of the same key meanwhile.
           credentials.fallBack(credentials.settings);
         }
-        if ((status === 408 || status >= 500) && !isUnsupported(this.#request, rejection)) {
+        if (status === 408 || status >= 500) {
           throw new AttemptError(why, { isDone, isStarting: data.starting === true });
         }
         const { idToken } = credentials;
-        if (authError === JWT_EXPIRED && idToken !== undefined) {
+        if (data.auth_error === JWT_EXPIRED && idToken !== undefined) {
           // A new ID token may arrive before the deadline. Any other 401 is final.
           idToken.refreshEarly();
           const cause = idToken.error || "waiting for a new ID token";
           throw new AttemptError(`${why}; ${cause}`, { isDone });
         }
-        throw rejection;
+        throw rejectionError(data);
       }
     }
     const start = JSON.stringify(body.slice(0, 200).split(/\s+/).join(" ").slice(0, 80));
@@ -546,21 +534,6 @@ class Attempt {
     // have received the request.
     throw this.#unknownFailure(why, status !== 429 && status < 500);
   }
-}
-
-/**
- * Returns the field `auth_error`. An older node omits it, and has a phrase in `detail`.
- * @param {{ type: string, detail?: string, auth_error?: string }} problem
- */
-function authErrorOf({ type, detail, auth_error: reported }) {
-  if (reported !== undefined) {
-    return reported;
-  }
-  if (type === "unauthenticated" && String(detail).includes("JWT has expired")) {
-    return JWT_EXPIRED;
-  }
-  const isPending = type === "jwt-undecided" && String(detail).includes("being fetched");
-  return isPending ? JWT_KEY_PENDING : undefined;
 }
 
 /** @param {IncomingMessage} response */

@@ -60,7 +60,6 @@ const STATUS_TIMEOUT = 3_000;
 const ENCLOSING_MAX = 256;
 
 class Client {
-  /** The nodes for new calls. A call with multiple requests must read this field only once. */
   #nodes;
   #timeout;
   /** The default identity, from `OARLOCK_OWNER` and `OARLOCK_AS`. */
@@ -75,8 +74,7 @@ class Client {
     /** @type {import("./settings.js").Variables} */
     const { OARLOCK_OWNER = "", OARLOCK_AS = "", OARLOCK_ENCLOSING_LEASES } = variables;
     const settings = readSettings(options, variables);
-    this.#nodes = new Nodes(settings, this.#timeout);
-    this.#followReplacement();
+    this.#nodes = new Nodes(settings);
     this.#identity = {
       owner: clean(OARLOCK_OWNER) || undefined,
       as: clean(OARLOCK_AS) || undefined,
@@ -191,7 +189,7 @@ class Client {
       throw new TypeError("holder name is missing; pass it or set OARLOCK_AS");
     }
     const identity = { ...this.#identity, as: holderName(name) };
-    return new NamedHolder(() => this.#nodes, this.#timeout, identity);
+    return new NamedHolder(this.#nodes, this.#timeout, identity);
   }
 
   /**
@@ -208,12 +206,11 @@ class Client {
    * @returns {AsyncGenerator<LockState, void, undefined>}
    */
   async *list(prefix = "") {
-    const nodes = this.#nodes;
     /** @type {string | null} */
     let cursor = null;
     do {
       /** @type {import("./nodes.js").Result} */
-      const reply = await nodes.send(page(prefix, cursor), this.#timeout);
+      const reply = await this.#nodes.send(page(prefix, cursor), this.#timeout);
       yield* reply.data.locks;
       cursor = reply.data.cursor ?? null;
     } while (cursor !== null);
@@ -235,13 +232,6 @@ class Client {
     const limit = Math.min(this.#timeout, STATUS_TIMEOUT);
     const states = await this.#nodes.each(request, limit, this.#timeout);
     return states.find((state) => state.ready && state.leader_id) ?? states[0];
-  }
-
-  #followReplacement() {
-    this.#nodes.onReplaced((successor) => {
-      this.#nodes = successor;
-      this.#followReplacement();
-    });
   }
 
   /**

@@ -3,17 +3,15 @@
 "use strict";
 
 const { closeIdle, createAgent, IDLE_MAX, trackIdle, untrackIdle } = require("./agent.js");
-const { WrongClusterError } = require("./binding.js");
 const { clearTimeout, http, https, performance, setTimeout } = require("./builtins.js");
+const { KnownCluster } = require("./clusterid.js");
 const { CredentialReloader } = require("./credentials.js");
 const { SettingsError } = require("./errors.js");
 const { findMissingAddresses, Host, isSameAddress, lookupOption } = require("./lookup.js");
 const { QuorumHint } = require("./quorum.js");
 const { addresses, wouldLeak } = require("./settings.js");
-const { RejectionStreak } = require("./streak.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
-/** @typedef {import("./binding.js").ClusterBinding} ClusterBinding */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 /** @typedef {import("./settings.js").Settings} Settings */
 /** @typedef {import("./requests.js").Request} Request */
@@ -150,14 +148,10 @@ class Connections {
   /** @type {Map<Endpoint, Addresses>} */
   #known;
   quorumHint = new QuorumHint();
-  streak = new RejectionStreak();
 
-  /**
-   * @param {Settings} settings
-   * @param {ClusterBinding} binding
-   */
-  constructor(settings, binding) {
-    this.binding = binding;
+  /** @param {Settings} settings */
+  constructor(settings) {
+    this.knownCluster = new KnownCluster(settings.source.cluster);
     this.credentials = new CredentialReloader(settings);
     this.#known = new Map(settings.endpoints.map((endpoint) => [endpoint, new Addresses()]));
     this.#tls = settings.tls;
@@ -216,8 +210,8 @@ class Connections {
       ...(forwarder ? { Host: endpoint.authority, ...forwarder.headers } : {}),
       ...(isUpgrade ? { Connection: "upgrade", Upgrade: "oarlock-calls" } : {}),
     };
-    if (this.binding.id !== undefined) {
-      headers["Oarlock-Cluster"] = this.binding.id;
+    if (this.knownCluster.id !== undefined) {
+      headers["Oarlock-Cluster"] = this.knownCluster.id;
     }
     const { token } = this.credentials;
     if (token.value !== undefined) {
@@ -258,7 +252,6 @@ class Connections {
           // Node has skipped the first address, which did not accept the connection. It continues with
           // the other IP version, so an unchanged order could lead to the same wrong node every time.
           this.#known.get(endpoint)?.avoid(address);
-          this.streak.end();
         }
         setAddress(remoteAddress);
         // These lookups start last, so that they cannot delay the one for this connection.
@@ -273,15 +266,11 @@ class Connections {
     /** @type {Exchange["admit"]} */
     const admit = ({ headers, statusCode = 0 }, problemType) => {
       try {
-        this.binding.check(headers, problemType);
+        this.knownCluster.check(endpoint.text, headers, problemType);
       } catch (error) {
-        if (error instanceof WrongClusterError) {
-          this.streak.recordRejection(endpoint, address, error.otherId);
-        }
         sent.destroy();
         throw error;
       }
-      this.streak.end();
       // Every request of this client goes to a path under /v1/, where nodes check the token.
       if (isUpgrade ? statusCode === 101 : statusCode >= 200 && statusCode < 300) {
         this.credentials.tokens.onAccepted(token);
@@ -295,7 +284,7 @@ class Connections {
    * them only at the upgrade of a pipelined connection.
    */
   get identity() {
-    return [this.settings.tls, this.credentials.token.value, this.binding.id];
+    return [this.settings.tls, this.credentials.token.value, this.knownCluster.id];
   }
 
   /**

@@ -41,11 +41,6 @@ class CredentialReloader {
     this.tokens = new JwtFallback(this.idToken?.token ?? settings.token);
   }
 
-  /** The settings as they were last read, without the effects of any response. */
-  get loaded() {
-    return this.#loaded;
-  }
-
   /** The token to present. */
   get token() {
     this.tokens.replace(this.idToken?.token ?? this.#loaded.token);

@@ -7,38 +7,30 @@
 
 "use strict";
 
-const { clearTimeout, performance, setTimeout } = require("./builtins.js");
+const { performance } = require("./builtins.js");
+const { Call } = require("./call.js");
 const { clock } = require("./clock.js");
 const { untilHeld } = require("./lategrant.js");
-const { LEGACY_WAIT_MAX, sendByName } = require("./legacy.js");
 const { mayRequeue, placeOf, REQUEST_WAIT_MAX, withWait } = require("./locking.js");
 const { leasesOf } = require("./renewal.js");
 const { holderRelease, holderRenewal, singleLockSpec, withRequestId } = require("./requests.js");
 const { tryAcquire, waitForGrant } = require("./waiting.js");
 
-/** @typedef {import("./call.js").Call} Call */
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
-/**
- * A wait of more than an hour is resent after this many milliseconds. A new request of the same
- * holder keeps the queue position at every feature level, so no fallback is needed. The value is in
- * an object so that tests can shorten it.
- */
-const resend = { after: LEGACY_WAIT_MAX / 2 };
-
 class NamedHolder {
-  #currentNodes;
+  #nodes;
   #timeout;
   #identity;
 
   /**
-   * @param {() => Nodes} currentNodes Returns the nodes for a new call.
+   * @param {Nodes} nodes
    * @param {number} timeout
    * @param {import("./identity.js").Identity & { as: string }} identity
    */
-  constructor(currentNodes, timeout, identity) {
-    this.#currentNodes = currentNodes;
+  constructor(nodes, timeout, identity) {
+    this.#nodes = nodes;
     this.#timeout = timeout;
     this.#identity = { ...identity, isPersistent: true };
   }
@@ -55,12 +47,12 @@ class NamedHolder {
   async acquire(lock, options) {
     const spec = singleLockSpec(lock, options, this.#identity);
     const { signal } = options;
-    const nodes = this.#currentNodes();
-    const call = nodes.startCall(spec.wait + this.#timeout);
-    return await untilHeld(spec, call, signal, async (wait) => {
+    const nodes = this.#nodes;
+    const call = new Call(spec.wait + this.#timeout);
+    return await untilHeld(nodes.knownCluster, spec, call, signal, async (wait) => {
       try {
         const reply = wait > 0
-          ? await this.#wait(nodes, call, { ...spec, wait }, options)
+          ? await this.#wait(call, { ...spec, wait }, options)
           : await tryAcquire(nodes, withRequestId(spec), this.#timeout, { call, givenUp: signal });
         const isLost = leasesOf(reply).some(({ until }) => until <= clock.now());
         return isLost ? undefined : { lock: reply.data.lock, token: reply.data.token };
@@ -80,25 +72,25 @@ class NamedHolder {
    */
   async renew(options = {}) {
     const request = holderRenewal(this.name, options);
-    return (await sendByName(this.#currentNodes(), request, this.#timeout, "renewal")).data;
+    return (await this.#nodes.send(request, this.#timeout, { purpose: "renewal" })).data;
   }
 
   /** @param {string} [lock] */
   async release(lock) {
     const request = holderRelease(this.name, lock);
-    const { data } = await sendByName(this.#currentNodes(), request, this.#timeout, "release");
+    const { data } = await this.#nodes.send(request, this.#timeout, { purpose: "release" });
     /** @type {import("./index.js").Grant[]} */
     const ended = data.released;
     return [...new Set(ended.filter((one) => !one.freeze).map((one) => one.lock))].sort();
   }
 
   /**
-   * @param {Nodes} nodes
+   * Waits in the queue, and queues again if the request loses its position.
    * @param {Call} call
    * @param {AcquireSpec} spec
    * @param {import("./index.js").HolderLockOptions} options
    */
-  async #wait(nodes, call, spec, { signal, onWait }) {
+  async #wait(call, spec, { signal, onWait }) {
     const ends = performance.now() + spec.wait;
     const stop = new AbortController();
     const giveUp = () => stop.abort(signal?.reason);
@@ -106,65 +98,31 @@ class NamedHolder {
       new Promise((resolve) => resolve(onWait?.(placeOf(event)))).catch((it) => stop.abort(it));
     };
     signal?.addEventListener("abort", giveUp, { once: true });
+    const wait = {
+      call,
+      locks: spec.locks,
+      ends,
+      timeout: this.#timeout,
+      listener,
+      signal: stop.signal,
+      localSignal: stop.signal,
+    };
     try {
-      const request = withWait(withRequestId(spec), Math.min(spec.wait, LEGACY_WAIT_MAX));
-      return await waitForGrant(nodes, request, {
-        call,
-        locks: spec.locks,
-        ends,
-        timeout: this.#timeout,
-        listener,
-        signal: stop.signal,
-        localSignal: stop.signal,
-        // A resend that gave up its connection to a local waiter would lose the queue position.
-        follow: () => this.#follow(nodes, call, spec, ends, listener, stop.signal),
-      });
-    } catch (error) {
-      signal?.throwIfAborted();
-      throw error;
+      for (let left = spec.wait;; left = ends - performance.now()) {
+        const request = withWait(withRequestId(spec), Math.min(left, REQUEST_WAIT_MAX));
+        try {
+          return await waitForGrant(this.#nodes, request, wait);
+        } catch (error) {
+          signal?.throwIfAborted();
+          if (!mayRequeue(error) || performance.now() >= ends) {
+            throw error;
+          }
+        }
+      }
     } finally {
       signal?.removeEventListener("abort", giveUp);
     }
   }
-
-  /**
-   * Waits in the cluster's queue until `ends`, and resends a long wait before it times out.
-   * @param {Nodes} nodes
-   * @param {Call} call
-   * @param {AcquireSpec} spec
-   * @param {number} ends
-   * @param {(event: any) => void} listener
-   * @param {AbortSignal} signal
-   */
-  async #follow(nodes, call, spec, ends, listener, signal) {
-    // JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
-    const waitMax = nodes.hasJwt ? REQUEST_WAIT_MAX : LEGACY_WAIT_MAX;
-    let replacesWait = false;
-    for (;;) {
-      signal.throwIfAborted();
-      const left = Math.max(ends - performance.now(), 1);
-      const wait = Math.min(left, waitMax);
-      const stop = new AbortController();
-      const giveUp = () => stop.abort(signal.reason);
-      const due = Symbol("a resend is due");
-      const timer = wait < left ? setTimeout(() => stop.abort(due), resend.after) : undefined;
-      signal.addEventListener("abort", giveUp, { once: true });
-      try {
-        const request = withWait(withRequestId(spec), wait);
-        const waitEnds = performance.now() + wait;
-        const caller = { call, waitEnds, givenUp: stop.signal, signal: stop.signal, replacesWait };
-        return await nodes.follow(request, wait + this.#timeout, listener, caller);
-      } catch (error) {
-        if (error !== due && !(mayRequeue(error) && performance.now() < ends)) {
-          throw error;
-        }
-        replacesWait = error === due;
-      } finally {
-        clearTimeout(timer);
-        signal.removeEventListener("abort", giveUp);
-      }
-    }
-  }
 }
 
-module.exports = { NamedHolder, resend };
+module.exports = { NamedHolder };

@@ -37,9 +37,8 @@ export interface ClientOptions {
    * The ID of the cluster, as 32 hexadecimal digits. The client then uses only that cluster, and those
    * that are restored from its backups. Defaults to `OARLOCK_CLUSTER`, unless `endpoints` is given.
    *
-   * Without an ID, the client uses the cluster that it reaches first. If all endpoints belong to one
-   * other cluster for a whole `timeout`, its calls fail and its locks are lost. Later calls use the
-   * other cluster.
+   * Without an ID, the client uses the cluster that it reaches first. It never changes to an
+   * unrelated cluster, so restart the program if you replace the cluster.
    */
   cluster?: string | undefined;
   /**
@@ -118,7 +117,7 @@ export interface AcquireOptions {
   onWait?: ((place: Place) => unknown) | undefined;
 }
 
-/** Options for the coordination of deployments. They require release 0.2 or later on all nodes. */
+/** Options for the coordination of deployments. */
 export interface Terms {
   /** The same as the option `reason`, which takes precedence. */
   reason?: string | undefined;
@@ -128,8 +127,7 @@ export interface Terms {
    */
   build?: number | undefined;
   /**
-   * The name of the pipeline that `build` belongs to. Only builds of one pipeline are compared. A
-   * cluster below feature level 8 rejects it.
+   * The name of the pipeline that `build` belongs to. Only builds of one pipeline are compared.
    */
   pipeline?: string | undefined;
   /** 0 to 9. Higher priorities are served first, and equal ones in order of arrival. */

@@ -58,11 +58,6 @@ class KeepAliveScheduler {
     }
   }
 
-  /** Reports the loss of each lease that is no longer held, without waiting for the timer. */
-  checkNow() {
-    this.#grants.forEach((holding) => holding.remaining());
-  }
-
   #check() {
     this.#wakesAt = Infinity;
     if (this.#grants.size === 0) {

@@ -10,7 +10,6 @@ const { performance } = require("./builtins.js");
 const { timeouts } = require("./attempt.js");
 const { sleep } = require("./clock.js");
 const { LateGrantError, LockHeld, UnknownOutcome, Unreachable } = require("./errors.js");
-const { unknownOutcome } = require("./nodes.js");
 
 /**
  * Milliseconds between attempts. A fast cluster can also keep granting leases that have no time left,
@@ -21,6 +20,7 @@ const RETRY_DELAY = 100;
 /**
  * Repeats an acquire until its grant is held, or the deadline of the call has passed.
  * @template T
+ * @param {import("./clusterid.js").KnownCluster} cluster
  * @param {import("./requests.js").AcquireSpec} spec
  * @param {import("./call.js").Call} call Lasts for the wait plus the client's timeout.
  * @param {AbortSignal | undefined} signal
@@ -28,7 +28,7 @@ const RETRY_DELAY = 100;
  *   rest of the wait. Returns `undefined` if the grant is lost.
  * @returns {Promise<T>}
  */
-async function untilHeld(spec, call, signal, attempt) {
+async function untilHeld(cluster, spec, call, signal, attempt) {
   const waitEnds = performance.now() + spec.wait;
   let hasDiscarded = false;
   for (let wait = spec.wait;; wait = spec.wait && Math.max(waitEnds - performance.now(), 1)) {
@@ -38,20 +38,18 @@ async function untilHeld(spec, call, signal, attempt) {
       // program would conclude from `LockHeld` that another host does the work.
       const isBlocked = error instanceof LockHeld && error.type !== "frozen";
       // The retry had only the time that the discarded grants have left, so they are the cause.
+      // The error for another cluster must name that cluster.
       const isCutOff = (error instanceof Unreachable || error instanceof UnknownOutcome) &&
-        call.left === 0 && !call.endReason;
+        call.left === 0 && !cluster.foreignResponse;
       if (hasDiscarded && (isBlocked || isCutOff)) {
         throw new LateGrantError(spec.names, "check for slow responses", { cause: error });
       }
-      throw error;
+      throw cluster.explainAbort(error, signal);
     });
     if (held !== undefined) {
       return held;
     }
     hasDiscarded = true;
-    if (call.endReason) {
-      throw unknownOutcome(call.endReason);
-    }
     // The cluster would report the tick of `once` as taken, and the call would return `false`
     // although no host runs the job.
     if (spec.tick !== undefined) {

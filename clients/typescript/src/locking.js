@@ -10,13 +10,13 @@
 
 const { performance } = require("./builtins.js");
 const { timeouts } = require("./attempt.js");
+const { Call } = require("./call.js");
 const { sleep } = require("./clock.js");
 const { LockHeld, OarlockError, Refused, UnknownOutcome, Unreachable, WaitTimeout } = require(
   "./errors.js",
 );
 const { markSelfConflict } = require("./held.js");
 const { untilHeld } = require("./lategrant.js");
-const { LEGACY_WAIT_MAX, legacyAcquire, needsFallback } = require("./legacy.js");
 const { HeldLeases, leasesOf } = require("./renewal.js");
 const { withRequestId } = require("./requests.js");
 const { throwIfTickTaken } = require("./ticks.js");
@@ -24,7 +24,6 @@ const { startTimer } = require("./timer.js");
 const { notifyReleased, tryAcquire, waitForGrant } = require("./waiting.js");
 const { warn } = require("./warn.js");
 
-/** @typedef {import("./call.js").Call} Call */
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./nodes.js").Result} Result */
 /** @typedef {import("./requests.js").Request} Request */
@@ -124,7 +123,7 @@ class Acquisition {
    * @param {(event: any) => void} listener
    */
   async #take(wait, listener) {
-    const reply = await this.#sendWithFallback(wait, listener);
+    const reply = await this.#send(wait, listener);
     const holding = new HeldLeases(this.#nodes, leasesOf(reply), this.#spec);
     try {
       await holding.confirm(this.#call);
@@ -141,37 +140,24 @@ class Acquisition {
   }
 
   /**
-   * Sends the request, and then its older form if the cluster does not support it.
+   * Sends the request, and returns its reply.
    * @param {number} wait
    * @param {(event: any) => void} listener
    */
-  async #sendWithFallback(wait, listener) {
-    const ends = performance.now() + wait;
-    const caller = { call: this.#call, givenUp: this.#stopLocal.signal };
-    const send = (/** @type {Request} */ request, /** @type {boolean} */ isLegacy) => {
-      const sending = wait > 0
-        ? this.#queue(request, ends, listener)
-        : tryAcquire(this.#nodes, request, this.#timeout, caller);
-      return sending.catch((error) => {
-        if (this.#spec.tick !== undefined) {
-          throwIfTickTaken(error, isLegacy);
-        }
-        throw error;
-      });
-    };
-    const plain = withRequestId(this.#spec);
-    const request = wait > 0 ? withWait(plain, wait) : plain;
+  async #send(wait, listener) {
+    const request = withRequestId(this.#spec);
     try {
-      return await send(request, false);
-    } catch (error) {
-      if (!needsFallback(request, error)) {
-        throw error;
+      if (wait > 0) {
+        return await this.#queue(withWait(request, wait), performance.now() + wait, listener);
       }
+      const caller = { call: this.#call, givenUp: this.#stopLocal.signal };
+      return await tryAcquire(this.#nodes, request, this.#timeout, caller);
+    } catch (error) {
+      if (this.#spec.tick !== undefined) {
+        throwIfTickTaken(error);
+      }
+      throw error;
     }
-    const limit = Math.min(this.#timeout, this.#call.left);
-    const older = await legacyAcquire(this.#nodes, this.#spec, request, limit);
-    this.#stop.signal.throwIfAborted();
-    return await send(older, true);
   }
 
   /**
@@ -181,9 +167,7 @@ class Acquisition {
    */
   #queue(request, ends, listener) {
     const note = (/** @type {any} */ event) => {
-      if (event.lease_id) {
-        this.#places.set(event.lock, event.lease_id);
-      }
+      this.#places.set(event.lock, event.lease_id);
       if (this.#places.size === this.#spec.locks.length) {
         this.#known();
       }
@@ -208,7 +192,7 @@ class Acquisition {
  */
 function withWait(request, wait) {
   const body = { ...request.body, wait_ms: Math.max(Math.round(wait), 1), grace_ms: GRACE };
-  return { ...request, body, hasFallback: request.hasFallback || wait > LEGACY_WAIT_MAX };
+  return { ...request, body };
 }
 
 /**
@@ -244,8 +228,8 @@ function placeOf(event) {
  * @param {(event: any) => unknown} onQueued
  */
 async function acquire(nodes, spec, timeout, signal, onQueued) {
-  const call = nodes.startCall(spec.wait + timeout);
-  return await untilHeld(spec, call, signal, (wait) => {
+  const call = new Call(spec.wait + timeout);
+  return await untilHeld(nodes.knownCluster, spec, call, signal, (wait) => {
     return acquireAndRequeue(nodes, call, { ...spec, wait }, timeout, signal, onQueued);
   });
 }
@@ -267,10 +251,6 @@ async function acquireAndRequeue(nodes, call, spec, timeout, signal, onQueued) {
       const requestWait = Math.min(wait, REQUEST_WAIT_MAX);
       return await acquireOnce(nodes, call, spec, requestWait, timeout, signal, onQueued);
     } catch (error) {
-      // Below feature level 7, a longer wait ends after an hour.
-      if (error instanceof WaitTimeout && wait > LEGACY_WAIT_MAX && performance.now() < ends) {
-        continue;
-      }
       if (error instanceof LockHeld) {
         markSelfConflict(error, nodes.cluster);
       }
@@ -379,10 +359,6 @@ async function release(holding, timeout) {
  * @param {number} limit
  */
 async function releaseLeases(nodes, ids, limit) {
-  // The leases have ended with their cluster.
-  if (nodes.binding.endReason) {
-    return;
-  }
   // Hedge early enough that a release on a dead pooled connection is retried within its limit.
   const hedgeDelay = Math.min(timeouts.hedgeDelay, limit / 3);
   const calls = Array.from(ids, (id) => {

@@ -39,8 +39,6 @@ class Host {
   /** @type {Promise<void> | undefined} The lookup in progress. */
   #lookup;
   #name;
-  /** The time at which the last lookup finished, provided that it succeeded. */
-  #resolvedAt = -Infinity;
   /** Resolves when the latest lookup has finished, or has taken `LOOKUP_WAIT`. */
   #waited = Promise.resolve();
 
@@ -80,20 +78,6 @@ class Host {
    */
   hasAddressBesides(tried) {
     return this.#addresses.some(({ address }) => !tried.has(address));
-  }
-
-  /**
-   * Returns whether the last lookup succeeded after `since`, and the set has all its addresses.
-   * @param {ReadonlySet<string>} tried
-   * @param {number} since
-   */
-  isCoveredBy(tried, since) {
-    if (net.isIP(this.#name) !== 0) {
-      return true;
-    }
-    return this.#resolvedAt >= since && this.#addresses.every(({ address }) => {
-      return [...tried].some((other) => isSameAddress(address, other));
-    });
   }
 
   /** Looks the name up if it has no address. Returns whether it has one after the lookup. */
@@ -140,11 +124,9 @@ class Host {
         });
       });
       const now = performance.now();
-      this.#resolvedAt = now;
       this.#freshUntil = now + Math.min(now - startedAt, FRESH_MAX);
     } catch (error) {
       this.#failure = /** @type {NodeJS.ErrnoException} */ (error);
-      this.#resolvedAt = -Infinity;
       // Node reports both EAI_NONAME and EAI_NODATA with this code.
       if (this.#failure.code === "ENOTFOUND") {
         this.#addresses = [];

@@ -16,7 +16,7 @@
 // with 503 for as long as the fault lasts. The backoff limits the rate of these new connections.
 //
 // If every node rejects the client certificate, the call fails early, since retries cannot help. A
-// response of another cluster is a failed attempt, and call.js decides when it ends the call.
+// response of another cluster is only a failed attempt (clusterid.js).
 //
 // The hedging delay and the backoff grow, to spare a slow cluster. A renewal is the exception, because
 // the lock is lost if it is late. It starts a new attempt at least once per hedging delay, and behind
@@ -27,14 +27,11 @@
 
 const { performance } = require("./builtins.js");
 const { Attempt, AttemptError, CertificateRejectedError, timeouts } = require("./attempt.js");
-const { ClusterBinding } = require("./binding.js");
-const { Call } = require("./call.js");
 const { clock, sleep } = require("./clock.js");
 const { Connections } = require("./connection.js");
 const { certificateError, Refused, SettingsError, UnknownOutcome, Unreachable } = require(
   "./errors.js",
 );
-const { findJwts } = require("./jwt.js");
 const { KeepAliveScheduler } = require("./keepalive.js");
 const { runPipelined } = require("./pipeline.js");
 const { Limiter } = require("./limiter.js");
@@ -47,6 +44,7 @@ const { RenewalTurn, RenewalTurns } = require("./turns.js");
 
 /** @typedef {import("./attempt.js").Reply} Reply */
 /** @typedef {import("./attempt.js").SendGate} SendGate */
+/** @typedef {import("./call.js").Call} Call */
 /** @typedef {import("./requests.js").Request} Request */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 /** @typedef {import("./settings.js").Settings} Settings */
@@ -68,9 +66,6 @@ const { RenewalTurn, RenewalTurns } = require("./turns.js");
  *   attempt may have been applied. A retry would then use up a tick or record a build number, which
  *   no release undoes. Otherwise, only a response tells a cleanup what to release.
  * @property {AbortSignal | undefined} [signal] Ends the call in any case.
- * @property {boolean} [replacesWait] Whether the call continues a named holder's wait, whose
- *   connection has just been closed.
- * @property {(reason: string) => void} [onWrongCluster] Receives each rejection by another cluster.
  */
 
 /** The hedging delay grows by this factor per unresponsive node, to spare a slow cluster. */
@@ -81,8 +76,8 @@ const HEDGE_DELAY_GROWTH = 1.5;
  */
 const HEDGE_DELAY_GROWN_MAX = 8_000;
 /**
- * Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
- * client waits this many milliseconds before it tries again.
+ * Most proxies do not support pipelined connections. After all endpoints reject one, the client
+ * waits this many milliseconds before it tries again.
  */
 const PIPELINE_RETRY_AFTER = 60_000;
 /** Bounds of the exponential backoff after all nodes have failed. Jitter halves it at most. */
@@ -117,18 +112,12 @@ class Nodes {
   /** The time before which no pipelined connection is attempted. */
   #pipelineRetryAt = 0;
   #limiters;
-  #timeout;
   #turns;
 
-  /**
-   * @param {Settings} settings
-   * @param {number} timeout The client's timeout.
-   * @param {ClusterBinding} [binding]
-   */
-  constructor(settings, timeout, binding = new ClusterBinding(settings.source.cluster)) {
-    this.binding = binding;
-    this.#timeout = timeout;
-    this.#connections = new Connections(settings, binding);
+  /** @param {Settings} settings */
+  constructor(settings) {
+    this.#connections = new Connections(settings);
+    this.knownCluster = this.#connections.knownCluster;
     this.quorumHint = this.#connections.quorumHint;
     this.#endpoints = settings.endpoints;
     this.#turns = new RenewalTurns(settings.endpoints);
@@ -148,33 +137,6 @@ class Nodes {
     /** Index of the node to try first. It advances when that node fails. */
     this.#first = 0;
     this.scheduler = new KeepAliveScheduler((...renewals) => this.sendPipelined(...renewals));
-  }
-
-  /**
-   * Calls `listener` with the nodes for later calls when the cluster is replaced, and then reports
-   * all locks as lost. In that order, a program that reacts to a loss already uses the new cluster.
-   * @param {(successor: Nodes) => void} listener
-   */
-  onReplaced(listener) {
-    this.binding.onEnd((binding) => {
-      listener(new Nodes(this.#connections.credentials.loaded, this.#timeout, binding));
-      this.scheduler.checkNow();
-      this.#endpoints.forEach((endpoint) => this.#connections.discardIdle(endpoint));
-    });
-  }
-
-  /**
-   * Starts a call that may take `span` milliseconds.
-   * @param {number} span
-   */
-  startCall(span) {
-    return new Call(this.#connections, this.#timeout, span);
-  }
-
-  /** Whether the client authenticates with a JWT. */
-  get hasJwt() {
-    const { source, token = "" } = this.#connections.settings;
-    return source.idToken !== undefined || findJwts(token).length > 0;
   }
 
   /** The refresher of the ID token, if there is an audience but no token yet. */
@@ -202,7 +164,8 @@ class Nodes {
     const limit = ends - performance.now();
     await waitForAddress(hosts, limit, signal);
     if (performance.now() >= ends) {
-      throw unreachable(hosts.map((host) => host.error.message).join("; "), limit);
+      const why = hosts.map((host) => host.error.message).join("; ");
+      throw new Unreachable(this.knownCluster.explain(describeUnreachable(why, limit)));
     }
   }
 
@@ -220,32 +183,22 @@ class Nodes {
    * @returns {Promise<Result>}
    */
   async send(request, limit, how = {}) {
-    const call = how.caller?.call ?? this.startCall(limit);
-    const ends = Math.min(performance.now() + limit, call.ends);
+    const span = Math.min(limit, how.caller?.call?.left ?? Infinity);
+    const ends = performance.now() + span;
     if (this.#pendingIdToken) {
-      await this.#pendingIdToken.waitForToken(Math.min(limit, call.left));
+      await this.#pendingIdToken.waitForToken(span);
     }
     await this.#waitForAddress(ends, how.caller?.givenUp);
     const limiter = this.#limiters[how.purpose ?? "call"];
     // Time spent waiting for a slot does not count towards the hedging delay.
-    const queued = limiter.acquire(ends - performance.now(), how.isBackground ?? false);
-    const hasSlot = await this.binding.unlessEnded(queued);
-    if (hasSlot === undefined) {
-      queued.then((isGranted) => isGranted && limiter.release());
-      throw unreachable(call.endReason);
-    }
-    if (!hasSlot) {
-      changeClusterIfReplaced(call, how.caller ?? {}, []);
-      if (call.endReason) {
-        throw unreachable(call.endReason);
-      }
-      throw new Unreachable(
+    if (!await limiter.acquire(ends - performance.now(), how.isBackground ?? false)) {
+      throw new Unreachable(this.knownCluster.explain(
         `the request was not sent: it timed out behind other requests of this process to ` +
           `${this.cluster}; check that the nodes respond, send fewer at once, or increase \`timeout\``,
-      );
+      ));
     }
     try {
-      return await this.#sendWithRetries(request, call, ends, how);
+      return await this.#sendWithRetries(request, ends, how);
     } finally {
       limiter.release();
     }
@@ -253,18 +206,16 @@ class Nodes {
 
   /**
    * @param {Request} request
-   * @param {Call} call
    * @param {number} ends
    * @param {NonNullable<Parameters<Nodes["send"]>[2]>} how
    * @returns {Promise<Result>}
    */
   async #sendWithRetries(
     request,
-    call,
     ends,
     { hedgeDelay = timeouts.hedgeDelay, isBackground = false, purpose, tally, caller },
   ) {
-    const state = new RetryState(this, request, isBackground, call, ends, caller);
+    const state = new RetryState(this, request, isBackground, ends, caller);
     const isRenewal = purpose === "renewal" || purpose === "confirmation";
     if (isRenewal) {
       // A renewal is retried until the very end: even a last-moment one can save the lock.
@@ -312,7 +263,7 @@ class Nodes {
             break;
           }
           running.delete(ended);
-          const reply = await state.evaluate(ended, running);
+          const reply = await state.evaluate(ended);
           if (reply !== undefined) {
             if (turn !== undefined) {
               this.#turns.addConnection(ended.endpoint);
@@ -333,7 +284,7 @@ class Nodes {
         tally.isAmbiguous = state.isAmbiguous;
       }
     }
-    throw state.failureAtDeadline();
+    throw state.failure();
   }
 
   /**
@@ -357,7 +308,7 @@ class Nodes {
       const ended = await firstOf(running, span, state.ends, isBackground, granted);
       if (ended !== undefined) {
         running.delete(ended);
-        const reply = await state.evaluate(ended, running);
+        const reply = await state.evaluate(ended);
         if (reply !== undefined) {
           return reply;
         }
@@ -401,9 +352,6 @@ class Nodes {
     let [completed, unsupported] = [0, 0];
     this.#connections.credentials.reloadIfDue();
     for (const endpoint of this.inOrder()) {
-      if (this.binding.endReason) {
-        return;
-      }
       let address = "";
       const note = (/** @type {Reply | undefined} */ reply) => {
         completed += 1;
@@ -447,7 +395,7 @@ class Nodes {
       await this.#pendingIdToken.waitForToken(Math.min(limit, call.left), signal);
     }
     await this.#waitForAddress(ends, caller.givenUp);
-    const state = new RetryState(this, request, false, call, ends, caller);
+    const state = new RetryState(this, request, false, ends, caller);
     const plainWait = new PlainWait();
     let hedgeDelay = timeouts.hedgeDelay;
     try {
@@ -464,10 +412,12 @@ class Nodes {
           this.avoid(attempt);
           break;
         }
-        const reply = await state.evaluate(ended, []);
+        const reply = await state.evaluate(ended);
         if (reply !== undefined) {
           return reply;
         }
+        // A wait may have no deadline, so its error may never name another cluster.
+        this.knownCluster.warnOnce();
         if (!attempt.hasResponse) {
           hedgeDelay = longer(hedgeDelay);
         }
@@ -475,7 +425,7 @@ class Nodes {
     } finally {
       plainWait.close();
     }
-    throw state.failureAtDeadline();
+    throw state.failure();
   }
 
   /**
@@ -488,9 +438,6 @@ class Nodes {
     await this.#pendingIdToken?.waitForToken(limit);
     await this.#waitForAddress(performance.now() + timeout);
     const ended = await Promise.all(this.#endpoints.map((it) => this.#sendTo(it, request, limit)));
-    if (this.binding.endReason) {
-      throw unreachable(this.binding.endReason);
-    }
     const rejected = ended.find(({ error }) =>
       error !== undefined && !(error instanceof AttemptError)
     );
@@ -501,7 +448,8 @@ class Nodes {
     if (replies.length === 0) {
       const errors = ended.map(({ error }) => /** @type {AttemptError} */ (error));
       const why = errors.map((error) => error.message).join("; ");
-      throw unreachable(why, limit, errors.some((error) => error.isStarting));
+      const message = describeUnreachable(why, limit, errors.some((error) => error.isStarting));
+      throw new Unreachable(this.knownCluster.explain(message));
     }
     return replies;
   }
@@ -517,14 +465,13 @@ class Nodes {
     const hosts = this.#connections.hostsOf([endpoint]);
     await waitForAddress(hosts, limit);
 
-    const call = this.startCall(limit);
-    const state = new RetryState(this, request, false, call, call.ends);
+    const state = new RetryState(this, request, false, performance.now() + limit);
     /** @type {Set<string>} The addresses that belong to another cluster. */
     const foreign = new Set();
     for (;;) {
       const attempt = this.attempt(request, endpoint, 0, false);
       await attempt.start(state.ends).ended;
-      if (attempt.wrongCluster !== undefined && !foreign.has(attempt.address)) {
+      if (attempt.isWrongCluster && !foreign.has(attempt.address)) {
         foreign.add(attempt.address);
         this.avoid(attempt);
         if (hosts.some((host) => host.hasAddressBesides(foreign))) {
@@ -629,7 +576,6 @@ function firstOf(running, span, ends, isBackground, interrupt) {
 class RetryState {
   /** @type {Attempt[]} */
   #attempts = [];
-  #call;
   #caller;
   #endpoints;
   #firstSentAt;
@@ -648,23 +594,19 @@ class RetryState {
    * @type {Map<Endpoint, string>}
    */
   #reasons = new Map();
-  /** The last rejection by another cluster. A later error of the same endpoint must not hide it. */
-  #wrongCluster = "";
-  /** The last response of a starting node, which a later error must not hide either. */
+  /** The last response of a starting node, which a later error must not hide. */
   #startingReason = "";
 
   /**
    * @param {Nodes} nodes
    * @param {Request} request
    * @param {boolean} isBackground
-   * @param {Call} call
    * @param {number} ends
    * @param {Caller} [caller]
    */
-  constructor(nodes, request, isBackground, call, ends, caller = {}) {
+  constructor(nodes, request, isBackground, ends, caller = {}) {
     /** The deadline of the request. */
     this.ends = ends;
-    this.#call = call;
     this.#caller = caller;
     this.#nodes = nodes;
     this.#request = request;
@@ -717,10 +659,9 @@ class RetryState {
   /**
    * Returns the reply of a finished attempt, or `undefined` to retry. Throws a final error.
    * @param {Attempt} ended
-   * @param {Iterable<Attempt>} running The other attempts, which have not finished.
    * @returns {Promise<Result | undefined>}
    */
-  async evaluate(ended, running) {
+  async evaluate(ended) {
     const { reply, error, endpoint } = ended;
     if (reply !== undefined) {
       return { ...reply, firstSentAt: this.#firstSentAt, source: ended };
@@ -728,16 +669,11 @@ class RetryState {
     if (this.#isGivenUp) {
       throw this.#caller.givenUp?.reason;
     }
-    changeClusterIfReplaced(this.#call, this.#caller, running);
-    if (this.#call.endReason) {
-      throw this.failure();
-    }
     if (!(error instanceof AttemptError)) {
       if (await this.outwaitRateLimit(ended)) {
         return undefined;
       }
-      const mayBeQueued = this.isAmbiguous || this.#caller.replacesWait;
-      if (mayBeQueued && this.#request.body?.wait_ms && isAtQuota(error)) {
+      if (this.isAmbiguous && this.#request.body?.wait_ms && isAtQuota(error)) {
         // The request may be queued, and the node may still count an earlier copy whose connection
         // has just closed.
         this.#reasons.set(endpoint, error.message);
@@ -750,10 +686,6 @@ class RetryState {
     // An earlier error from this node is more informative than a timeout.
     if (!error.isLate || !this.#reasons.has(endpoint)) {
       this.#reasons.set(endpoint, error.message);
-    }
-    if (ended.wrongCluster !== undefined) {
-      this.#wrongCluster = error.message;
-      this.#caller.onWrongCluster?.(error.message);
     }
     if (error.isStarting) {
       this.#startingReason = error.message;
@@ -795,7 +727,7 @@ class RetryState {
       return false;
     }
     const signal = this.isAmbiguous ? this.#caller.signal : this.#caller.givenUp;
-    await this.#nodes.binding.unlessEnded(sleep(delay, { signal, ref: !this.#isBackground }));
+    await sleep(delay, { signal, ref: !this.#isBackground });
     signal?.throwIfAborted();
 
     if (this.#caller.waitEnds !== undefined) {
@@ -835,39 +767,27 @@ class RetryState {
     return this.#request.method !== "GET" && this.#attempts.some((attempt) => attempt.isAmbiguous);
   }
 
-  /** Returns the error for a request whose time is up. That may change the cluster. */
-  failureAtDeadline() {
-    changeClusterIfReplaced(this.#call, this.#caller, []);
-    return this.failure();
-  }
-
   /**
    * Returns the error for a request that got no definite response.
    * @param {string} [lastReason] Replaces the reasons of the attempts.
    */
   failure(lastReason) {
     const reasons = new Set(
-      [this.#startingReason, ...this.#reasons.values(), this.#wrongCluster].filter(Boolean),
+      [this.#startingReason, ...this.#reasons.values()].filter(Boolean),
     );
     const reason = lastReason ?? ([...reasons].join("; ") || "no node responded");
     const hint = this.#nodes.quorumHint.text;
-    const why = this.#call.endReason || (hint ? `${hint}; ${reason}` : reason);
+    const why = hint ? `${hint}; ${reason}` : reason;
+    const { knownCluster } = this.#nodes;
     if (this.isAmbiguous) {
-      return unknownOutcome(why);
+      return new UnknownOutcome(knownCluster.explain(
+        `the request may or may not have been applied, because its response was lost (${why}); ` +
+          "inspect the lock before you retry",
+      ));
     }
-    return unreachable(why, clock.now() - this.#firstSentAt + clock.step, !!this.#startingReason);
-  }
-}
-
-/**
- * @param {Call} call
- * @param {Caller} caller
- * @param {Iterable<Attempt>} running
- */
-function changeClusterIfReplaced(call, { givenUp, signal }, running) {
-  // A canceled call continues only to learn what it must release.
-  if (!givenUp?.aborted && !signal?.aborted) {
-    call.changeClusterIfReplaced(running);
+    const elapsed = clock.now() - this.#firstSentAt + clock.step;
+    const message = describeUnreachable(why, elapsed, this.#startingReason !== "");
+    return new Unreachable(knownCluster.explain(message));
   }
 }
 
@@ -881,27 +801,19 @@ function isInconclusive(error) {
   return Number(error.problem.status) === 429 || error.problem.outcome === "unknown";
 }
 
-/** @param {string} why */
-function unknownOutcome(why) {
-  return new UnknownOutcome(
-    `the request may or may not have been applied, because its response was lost (${why}); ` +
-      "inspect the lock before you retry",
-  );
-}
-
 /**
  * @param {string} why
- * @param {number} [elapsed] The duration of the call in milliseconds.
+ * @param {number} elapsed The duration of the call in milliseconds.
  * @param {boolean} [isStarting] Whether a node has responded that it is starting. The endpoints
  *   are then right, and its reason says what it waits for.
  */
-function unreachable(why, elapsed = 0, isStarting = false) {
+function describeUnreachable(why, elapsed, isStarting = false) {
   const exhaustion = exhaustionWithin(elapsed);
   if (exhaustion !== undefined) {
-    return new Unreachable(`cannot connect to the cluster: ${exhaustion} (${why})`);
+    return `cannot connect to the cluster: ${exhaustion} (${why})`;
   }
   const advice = "; check the endpoints, and that the nodes are running and have a quorum";
-  return new Unreachable(`no node served the request in time (${why})${isStarting ? "" : advice}`);
+  return `no node served the request in time (${why})${isStarting ? "" : advice}`;
 }
 
-module.exports = { isInconclusive, longer, Nodes, unknownOutcome, unreachable };
+module.exports = { isInconclusive, longer, Nodes };

@@ -4,7 +4,6 @@
 
 const { IDLE_MAX } = require("./agent.js");
 const { AttemptError } = require("./attempt.js");
-const { performance } = require("./builtins.js");
 const { clock } = require("./clock.js");
 const { startTimer } = require("./timer.js");
 
@@ -54,26 +53,14 @@ function upgrade(connections, endpoint, timeout, onAddress) {
     const { identity } = connections;
     const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
     const { sent, admit } = connections.send(endpoint, UPGRADE, how);
-    const startedAt = performance.now();
-    let isStopped = false;
-    const late = () => {
-      isStopped = true;
-      connections.streak.recordStopped(startedAt);
-      sent.destroy(new Error(TIMED_OUT));
-    };
+    const late = () => sent.destroy(new Error(TIMED_OUT));
     const cancelWatchdog = startTimer(timeout, late, { isBackground: true });
     const fail = (/** @type {Error} */ error) => {
-      isStopped = true;
       cancelWatchdog();
       sent.destroy();
       reject(error);
     };
-    sent.on("error", (error) => {
-      if (!isStopped) {
-        connections.streak.end();
-      }
-      fail(error);
-    });
+    sent.on("error", fail);
     const isAdmitted = (/** @type {import("node:http").IncomingMessage} */ response) => {
       try {
         // The body is not read. After any 421, the caller tries the next node.
@@ -117,13 +104,10 @@ function upgrade(connections, endpoint, timeout, onAddress) {
  */
 function exchange(connections, socket, requests, timeout, listener) {
   return new Promise((resolve, reject) => {
-    const [startedAt, sentAt] = [performance.now(), clock.now()];
+    const sentAt = clock.now();
     const replies = new PipelineParser();
     let [count, isReusable] = [0, true];
-    const late = () => {
-      connections.streak.recordStopped(startedAt);
-      fail(new Error(TIMED_OUT));
-    };
+    const late = () => fail(new Error(TIMED_OUT));
     let cancelWatchdog = startTimer(timeout, late, { isBackground: true });
     // The socket keeps flowing without these listeners, so it closes when the node closes it.
     const stop = () => {
@@ -139,7 +123,7 @@ function exchange(connections, socket, requests, timeout, listener) {
     const read = (/** @type {Buffer} */ part) => {
       cancelWatchdog();
       cancelWatchdog = startTimer(timeout, late, { isBackground: true });
-      connections.streak.end();
+      connections.knownCluster.recordResponse();
       try {
         for (const { status, body } of replies.feed(part)) {
           // Except for an ended lease, the cause of a rejection would affect the next batch.

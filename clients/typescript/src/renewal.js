@@ -106,8 +106,6 @@ class HeldLeases {
 
   /** The message of the last renewal, if the cluster rejected it. */
   #lastRejection = "";
-  /** The last rejection by another cluster since a renewal succeeded. */
-  #wrongCluster = "";
 
   /** Whether the grant was handed to the program. From then on, a loss is final. */
   #isDelivered = false;
@@ -172,21 +170,17 @@ class HeldLeases {
     return this.state === "held" ? this.#left() : 0;
   }
 
-  /** Reports a loss if the cluster was replaced, or the deadline has passed. */
+  /** Reports a loss if the deadline has passed. */
   #check() {
-    if (this.#state !== "held") {
+    if (this.#state !== "held" || this.#left() > 0) {
       return;
     }
-    const { endReason } = this.nodes.binding;
-    if (endReason) {
-      this.#lose(endReason);
-    } else if (this.#left() <= 0) {
-      const cause = exhaustionWithin(this.#ttl) ??
-        (this.#lastRejection || this.nodes.quorumHint.text);
-      const causes = [cause, this.#wrongCluster].filter(Boolean).join("; ");
-      const why = `no renewal was acknowledged in time${causes && ` (${causes})`}`;
-      this.#lose(this.#isCapped ? "it reached its maximum hold time (maxHold)" : why);
-    }
+    const cause = exhaustionWithin(this.#ttl) ??
+      (this.#lastRejection || this.nodes.quorumHint.text);
+    const why = this.nodes.knownCluster.explain(
+      `no renewal was acknowledged in time${cause && ` (${cause})`}`,
+    );
+    this.#lose(this.#isCapped ? "it reached its maximum hold time (maxHold)" : why);
   }
 
   #left() {
@@ -238,9 +232,7 @@ class HeldLeases {
    * @param {import("./errors.js").Refused} rejection
    */
   loseTo({ problem, message }) {
-    // Nodes of release 0.2 report the reason of a force release only inside `detail`.
-    const given = problem.reason ?? /it was force-released: (.+)/s.exec(`${problem.detail}`)?.[1];
-    const reason = typeof given === "string" ? given : undefined;
+    const reason = typeof problem.reason === "string" ? problem.reason : undefined;
     const how = HOW.get(String(problem.how));
     return this.#lose(how === undefined ? message : how + (reason ? ` (${reason})` : ""), reason);
   }
@@ -338,7 +330,6 @@ class HeldLeases {
       this.#isCapped = remaining_ms < this.#ttl * 0.9;
     }
     this.#lastRejection = "";
-    this.#wrongCluster = "";
     lease.until = Math.max(lease.until, until);
   }
 
@@ -351,11 +342,8 @@ class HeldLeases {
     const isBackground = this.#isDelivered;
     const purpose = this.#isDelivered ? "renewal" : "confirmation";
     const { signal } = this.#stopRenewals;
-    const onWrongCluster = (/** @type {string} */ reason) => {
-      this.#wrongCluster = reason;
-    };
     /** @type {Parameters<Nodes["send"]>[2]} */
-    const how = { hedgeDelay, isBackground, purpose, caller: { signal, onWrongCluster } };
+    const how = { hedgeDelay, isBackground, purpose, caller: { signal } };
     const ends = clock.now() + limit;
     for (;;) {
       try {
@@ -370,7 +358,7 @@ class HeldLeases {
         if (error instanceof Refused) {
           this.#lastRejection = error.message;
         }
-        if (clock.now() >= ends || signal.aborted || this.nodes.binding.endReason) {
+        if (clock.now() >= ends || signal.aborted) {
           throw error;
         }
         this.#warn(`renewal of lock \`${lease.name}\` failed, retrying: ${error.message}`);

@@ -23,8 +23,6 @@ const { validateAcquire, validateName, validatePrefix, validateReason } = requir
  * @property {boolean} [isAtMostOnce] The request is not idempotent, and must not be sent twice.
  * @property {boolean} [isFresh] The request is never retried, so it avoids pooled connections.
  * @property {boolean} [isStream] The reply is the open response, with its events unread.
- * @property {boolean} [hasFallback] The request needs feature level 7, and has an older form in
- *   legacy.js. `not-upgraded` from an older cluster is then thrown instead of being retried.
  */
 
 /**
@@ -430,26 +428,13 @@ function onceSpec(name, every, options, defaults) {
  * @param {AcquireSpec} spec
  * @returns {Request}
  */
-function withRequestId({ request, identity, tick }) {
-  return {
-    ...request,
-    body: { ...request.body, once: tick, request_id: newRequestId() },
-    hasFallback: Boolean(identity.isInherited) || tick !== undefined,
-  };
+function withRequestId({ request, tick }) {
+  return { ...request, body: { ...request.body, once: tick, request_id: newRequestId() } };
 }
 
 /** Bypasses the entropy cache, from which a clone of this process would produce the same ids. */
 function newRequestId() {
   return randomUUID({ disableEntropyCache: true });
-}
-
-/**
- * Builds the request for the state of a named holder.
- * @param {string} as
- * @returns {Request}
- */
-function holderState(as) {
-  return { method: "GET", path: `/v1/holders?${encoded({ as })}`, expects: "leases" };
 }
 
 /**
@@ -467,7 +452,7 @@ function holderRenewal(as, options) {
   }
   // Without the id, a delayed duplicate could overwrite a TTL that was set later.
   const body = { as, lock, ttl_ms: holderTtl(options.ttl), request_id: newRequestId() };
-  return { ...request, body, hasFallback: true };
+  return { ...request, body };
 }
 
 /**
@@ -480,7 +465,7 @@ function holderRelease(as, lock) {
   const request = { method: "POST", path: "/v1/holders/release", expects: "released" };
   const name = lock === undefined ? undefined : checkName(lock);
   // Without the id, a delayed duplicate could release a lock that the next job has acquired.
-  return { ...request, body: { as, lock: name, request_id: newRequestId() }, hasFallback: true };
+  return { ...request, body: { as, lock: name, request_id: newRequestId() } };
 }
 
 /**
@@ -592,7 +577,6 @@ module.exports = {
   holderName,
   holderRelease,
   holderRenewal,
-  holderState,
   inspection,
   milliseconds,
   multiLockSpec,

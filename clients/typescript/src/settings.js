@@ -8,7 +8,7 @@
 const { readFileSync } = require("./builtins.js").fs;
 const { BlockList, isIP } = require("./builtins.js").net;
 
-const { CLUSTER_ID } = require("./binding.js");
+const { CLUSTER_ID } = require("./clusterid.js");
 const { SettingsError } = require("./errors.js");
 const { findJwts } = require("./jwt.js");
 const { MARKER, secureContext } = require("./pem.js");

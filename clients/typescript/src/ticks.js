@@ -6,10 +6,12 @@
 "use strict";
 
 const { LockHeld } = require("./errors.js");
-const { NAME_KEY } = require("./identity.js");
 const { warn } = require("./warn.js");
 
-/** The metadata key with which a cluster below feature level 7 marks a scheduled run. */
+/**
+ * The metadata key that marks a scheduled run which has a minimum hold time in place of a tick, as
+ * that of a shared lock does.
+ */
 const ONCE_KEY = "oarlock.once";
 
 /** Another client runs or ran the job. `once` returns `false` instead of throwing this. */
@@ -19,18 +21,14 @@ class TickTakenError extends Error {}
  * Throws `TickTakenError` if an error means that another client runs or ran the job. Any other
  * rejection means that no client does, and must reach the caller.
  * @param {unknown} error
- * @param {boolean} isLegacy The request had a minimum hold time instead of a tick. Nodes that need
- *   this form do not mark scheduled runs, so any holder without a name is assumed to be one.
  */
-function throwIfTickTaken(error, isLegacy) {
+function throwIfTickTaken(error) {
   if (!(error instanceof LockHeld)) {
     return;
   }
   if (error.type === "lock-held") {
     const { lock, holders, in_shortest_hold, tick } = error.problem;
-    const isRunning = holders?.some(({ metadata = {} }) => {
-      return ONCE_KEY in metadata || (isLegacy && !(NAME_KEY in metadata));
-    });
+    const isRunning = holders?.some(({ metadata = {} }) => ONCE_KEY in metadata);
     if (tick) {
       const { owner } = /** @type {{ owner: string }} */ (tick);
       warn(

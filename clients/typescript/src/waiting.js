@@ -5,7 +5,7 @@
 const { budget } = require("./budget.js");
 const { clearTimeout, performance, setTimeout } = require("./builtins.js");
 const { LockHeld, Refused, rejectionError, UnknownOutcome, Unreachable } = require("./errors.js");
-const { isInconclusive, unknownOutcome, unreachable } = require("./nodes.js");
+const { isInconclusive } = require("./nodes.js");
 const { newRequestId } = require("./requests.js");
 
 /** @typedef {import("./budget.js").Ticket} Ticket */
@@ -25,8 +25,6 @@ const { newRequestId } = require("./requests.js");
  * @property {AbortSignal} signal Aborts the wait in the cluster's queue.
  * @property {AbortSignal} localSignal Aborts the wait in this process. A try that is in progress
  *   completes first, so that the caller learns of its grant.
- * @property {() => Promise<Result>} [follow] Waits in the cluster's queue, in place of the request.
- *   All requests that it sends share one wait connection.
  */
 
 /** Node's timers cannot run longer than 25 days, so a long local wait wakes up once a day. */
@@ -65,7 +63,7 @@ async function tryAcquire(nodes, request, timeout, caller, hasCopies = false) {
         [409, 410, 412].includes(Number(failure.problem.status));
       throw isDecision && !isInconclusive(failure) ? error : new UnknownOutcome(
         `lock \`${lock}\` was held, but an unresponsive node may still apply the ` +
-          `acquire; inspect the lock before you retry (${failure.message})`,
+          `acquire; inspect the lock before you retry; ${failure.message}`,
       );
     });
   }
@@ -94,12 +92,12 @@ async function waitForGrant(nodes, request, wait) {
     const limit = Math.max(wait.ends - performance.now(), 0) + wait.timeout;
     const { call, ends: waitEnds, localSignal: givenUp, signal } = wait;
     const caller = { call, waitEnds, givenUp, signal };
-    reply ??= await (wait.follow?.() ?? nodes.follow(request, limit, wait.listener, caller));
+    reply ??= await nodes.follow(request, limit, wait.listener, caller);
     return reply;
   } catch (error) {
     // `Unreachable` promises that nothing was applied, which must also be true of the local tries.
     if (error instanceof Unreachable && local?.unknownOutcome !== undefined) {
-      throw wait.call.endReason ? unknownOutcome(wait.call.endReason) : local.unknownOutcome;
+      throw local.explainedUnknownOutcome();
     }
     throw error;
   } finally {
@@ -174,6 +172,11 @@ class LocalWait {
     return this.#failure instanceof UnknownOutcome ? this.#failure : undefined;
   }
 
+  /** Returns `unknownOutcome`, with any response of another cluster that has followed it. */
+  explainedUnknownOutcome() {
+    return new UnknownOutcome(this.#nodes.knownCluster.explain(`${this.unknownOutcome?.message}`));
+  }
+
   /** Returns the grant of a try, or `undefined` once the ticket has a connection. */
   async run() {
     const { call, ends, timeout, localSignal } = this.#wait;
@@ -182,15 +185,14 @@ class LocalWait {
     const firstTryEnds = Math.min(Math.max(ends, performance.now() + timeout), call.ends);
     for (;;) {
       localSignal.throwIfAborted();
-      if (call.endReason) {
-        throw unreachable(call.endReason);
-      }
       const left = (budget.isUntried(ticket) ? firstTryEnds : ends) - performance.now();
       if (ticket.hasConnection) {
         budget.endTurn(ticket);
         return undefined;
       } else if (left <= 0 && ticket.turn !== "first") {
-        throw this.#failure ?? this.#timeoutError();
+        throw this.unknownOutcome
+          ? this.explainedUnknownOutcome()
+          : this.#failure ?? this.#timeoutError();
       } else if (ticket.turn === undefined) {
         await this.#sleep(left);
       } else {
@@ -230,8 +232,7 @@ class LocalWait {
   }
 
   /**
-   * Sleeps until the ticket or the cluster changes, the wait is aborted, or `span` milliseconds have
-   * passed.
+   * Sleeps until the ticket changes, the wait is aborted, or `span` milliseconds have passed.
    * @param {number} span
    * @returns {Promise<void>}
    */
@@ -240,13 +241,11 @@ class LocalWait {
     return new Promise((resolve) => {
       const wake = () => {
         clearTimeout(timer);
-        removeListener();
         localSignal.removeEventListener("abort", wake);
         resolve();
       };
       const timer = setTimeout(wake, Math.min(span, SLEEP_MAX));
       localSignal.addEventListener("abort", wake);
-      const removeListener = this.#nodes.binding.onEnd(wake);
       this.#ticket.wake = wake;
     });
   }

@@ -54,7 +54,9 @@ async function* observe(nodes, spec, timeout) {
       continue;
     }
     const { name, signal } = spec;
-    const current = await unlessAborted(leader(nodes, name, timeout, signal), signal);
+    const current = await unlessAborted(leader(nodes, name, timeout, signal), signal).catch(
+      (error) => Promise.reject(nodes.knownCluster.explainAbort(error, signal)),
+    );
     // A cluster that was recreated repeats its fencing tokens, so the owner is compared too.
     const isSame = current?.token === previous?.token && current?.owner === previous?.owner;
     if (previous === undefined || !isSame) {
@@ -101,8 +103,6 @@ async function* follow(nodes, spec, timeout) {
       cursor.next = isResumed ? cursor.next : undefined;
       const stop = () => response.destroy();
       signal?.addEventListener("abort", stop);
-      // The attempt to reopen the stream then fails with the reason.
-      const removeListener = nodes.binding.onEnd(stop);
       try {
         yield hasGap ? { type: "gap" } : undefined;
         for await (const event of eventsOf(response, cursor)) {
@@ -113,13 +113,14 @@ async function* follow(nodes, spec, timeout) {
         }
       } finally {
         signal?.removeEventListener("abort", stop);
-        removeListener();
         stop();
       }
       signal?.throwIfAborted();
       nodes.avoid(source);
       await sleep(REOPEN_DELAY * (0.5 + Math.random() / 2), { signal });
     }
+  } catch (error) {
+    throw nodes.knownCluster.explainAbort(error, signal);
   } finally {
     slots.release();
   }

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { ClusterBinding } from "../src/binding.js";
+import { KnownCluster } from "../src/clusterid.js";
 import { clock, validFor } from "../src/clock.js";
 import { QuorumHint } from "../src/quorum.js";
 import { HeldLeases } from "../src/renewal.js";
@@ -96,7 +96,7 @@ test("maxHold reserves time to stop", async (t) => {
   const held = { name: "a", id: "1e", token: 7, until: now + 20_000, wanted: null };
   // A fake cluster in which the lease ends after 35 s.
   const send = () => Promise.resolve({ data: { remaining_ms: 25_000 }, sentAt: now });
-  const nodes = { send, binding: new ClusterBinding(), quorumHint: new QuorumHint() };
+  const nodes = { send, knownCluster: new KnownCluster(), quorumHint: new QuorumHint() };
   const holding = new HeldLeases(nodes, [held], { ttl: 30_000, maxHold: 35_000, identity: {} });
   now += 10_000;
   await holding.confirm({ left: Infinity });

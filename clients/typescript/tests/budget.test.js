@@ -7,7 +7,6 @@ import { createServer } from "node:http";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { resend } from "../src/holder.js";
 import { Client } from "../src/index.mjs";
 import { limits } from "../src/limits.js";
 import { Nodes } from "../src/nodes.js";
@@ -138,25 +137,6 @@ test("local wait makes a rejection final if an earlier try lost its response", a
     const final = node.received.find(({ body }) => body.wait_ms === 1);
     assert.equal(final?.body.request_id, first.body.request_id);
   });
-});
-
-test("named holder keeps its wait connection when it resends a long wait", async (t) => {
-  const defaults = resend.after;
-  resend.after = 50;
-  t.after(() => resend.after = defaults);
-  const node = await start(t, ({ path, body }) => {
-    const place = { lock: path.split("/").at(-1), lease_id: "2e".repeat(16), position: 1 };
-    return "wait_ms" in body ? events([["queued", place]], "hang") : problem("lock-held", 409);
-  });
-  const holder = new Client({ endpoints: node.endpoint }).holder("b");
-  const stop = new AbortController();
-  const options = { ttl: 60, wait: Infinity, signal: stop.signal };
-  const waits = ["a", "b", "c"].map((lock) => holder.acquire(lock, options).catch(() => {}));
-  await eventually("the wait is resent", () => node.requests("POST", "/locks/a").length > 3);
-  const local = node.requests("POST", "/locks/c");
-  stop.abort();
-  await Promise.all(waits);
-  assert.ok(local.every(({ body }) => !("wait_ms" in body)), "the third lock has no connection");
 });
 
 test("acquires slow down while releases are queued", async (t) => {

@@ -5,7 +5,6 @@ import { randomUUID } from "node:crypto";
 import { userInfo } from "node:os";
 import { after, test } from "node:test";
 
-import { resend } from "../src/holder.js";
 import { Client, LockLost, NotHeld, Refused } from "../src/index.mjs";
 import { startCluster } from "../src/testing/index.mjs";
 import { CUT, events, eventually, lease, problem, start } from "./mock-node.js";
@@ -102,37 +101,13 @@ test("invalid holder arguments are rejected locally", async (t) => {
   assert.deepEqual(node.received, []);
 });
 
-test("long wait of a named holder is resent before it times out", async (t) => {
-  const defaults = resend.after;
-  resend.after = 200;
-  t.after(() => resend.after = defaults);
-  const node = await start(t, () => node.received[2] ? events([["granted", lease()]]) : QUEUED);
+test("unlimited wait of a named holder is one request", async (t) => {
+  const node = await start(t, () => events([["granted", lease()]]));
   const holder = new Client({ endpoints: node.endpoint }).holder("b");
   const grant = await holder.acquire("a", { ttl: Infinity, wait: Infinity });
   assert.deepEqual(grant, { lock: "a", token: 7 });
-  for (const { body } of node.received) {
-    assert.deepEqual([body.wait_ms, body.ttl_ms], [3_600_000, null]);
-  }
-  assert.equal(
-    new Set(node.received.map(({ body }) => body.request_id)).size,
-    node.received.length,
-  );
-});
-
-test("resent wait is retried at a quota", async (t) => {
-  const defaults = resend.after;
-  resend.after = 200;
-  t.after(() => resend.after = defaults);
-  // The node rejects the stream and the plain request, because it still counts the old wait.
-  const rejections = [problem("quota-exceeded", 429), problem("quota-exceeded", 429)];
-  const node = await start(t, ({ body }) => {
-    if (body.request_id === node.received[0].body.request_id) {
-      return QUEUED;
-    }
-    return rejections.pop() ?? events([["granted", lease()]]);
-  });
-  const holder = new Client({ endpoints: node.endpoint }).holder("b");
-  assert.deepEqual(await holder.acquire("a", { ttl: 60, wait: Infinity }), { lock: "a", token: 7 });
+  const sent = node.received.map(({ body }) => [body.wait_ms, body.ttl_ms]);
+  assert.deepEqual(sent, [[3_660 * 86_400_000, null]]);
 });
 
 test("new long wait is rejected at a quota", async (t) => {

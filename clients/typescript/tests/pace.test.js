@@ -59,7 +59,7 @@ test("renewal keeps its first attempt and at most four more open", async (t) => 
 
 test("backoff of a failing renewal stays within its hedging delay", async (t) => {
   const node = await start(t, () => problem("no-leader", 503));
-  const nodes = new Nodes(readSettings({ endpoints: node.endpoint }, {}), 60_000);
+  const nodes = new Nodes(readSettings({ endpoints: node.endpoint }, {}));
   const stop = new AbortController();
   const how = { hedgeDelay: 50, purpose: "renewal", caller: { signal: stop.signal } };
   const renewing = nodes.send({ method: "POST", path: "/renew", expects: "" }, 60_000, how);

@@ -7,7 +7,7 @@ import { test } from "node:test";
 
 import { IDLE_MAX } from "../src/agent.js";
 import { timeouts } from "../src/attempt.js";
-import { ClusterBinding } from "../src/binding.js";
+import { KnownCluster } from "../src/clusterid.js";
 import { clock } from "../src/clock.js";
 import { HEDGE_DELAY, HeldLeases, heldUntil } from "../src/renewal.js";
 import { Client } from "../src/index.mjs";
@@ -137,7 +137,7 @@ test("pipelined connection is replaced after a restore", async (t) => {
 });
 
 test("locks with equal TTL share few renewal times", () => {
-  const nodes = { binding: new ClusterBinding(), scheduler: { checkWithin() {} } };
+  const nodes = { knownCluster: new KnownCluster(), scheduler: { checkWithin() {} } };
   const moments = Array.from({ length: 300 }, () => {
     const held = { name: "a", id: "1e", token: 7, until: heldUntil(clock.now(), TTL * 1_000) };
     const holding = new HeldLeases(nodes, [held], { ttl: TTL * 1_000, identity: {} });
@@ -155,7 +155,7 @@ test("batch waits a tenth of the TTL for a response", async () => {
   });
   const holdings = Array.from({ length: 5 }, () => {
     const held = { name: "a", id: "1e", token: 7, until: Infinity };
-    const nodes = { binding: new ClusterBinding(), scheduler };
+    const nodes = { knownCluster: new KnownCluster(), scheduler };
     const holding = new HeldLeases(nodes, [held], { ttl: 20_000, identity: {} });
     holding.due = 0;
     scheduler.keepAlive(holding);

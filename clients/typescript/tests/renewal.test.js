@@ -176,13 +176,10 @@ test("a lock is released once, also by `await using`", async (t) => {
   assert.throws(() => lock.raiseIfLost(), /already released/);
 });
 
-test("loss has the reason of a force release from new and old nodes", async (t) => {
-  const detail = "the lease on `a` ended: it was force-released: disk: full";
-  for (const fields of [{ reason: "disk: full" }, { detail }]) {
-    const node = await start(t);
-    const working = new Client({ endpoints: node.endpoint }).lock("a", () => {
-      node.handler = () => problem("lease-gone", 410, { how: "forced", ...fields });
-    });
-    await assert.rejects(working, { reason: "disk: full", message: /\(disk: full\)/ });
-  }
+test("loss has the reason of a force release", async (t) => {
+  const node = await start(t);
+  const working = new Client({ endpoints: node.endpoint }).lock("a", () => {
+    node.handler = () => problem("lease-gone", 410, { how: "forced", reason: "disk: full" });
+  });
+  await assert.rejects(working, { reason: "disk: full", message: /\(disk: full\)/ });
 });

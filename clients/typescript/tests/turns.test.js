@@ -30,7 +30,7 @@ async function startLateRenewals(t) {
   const node = await start(t, (received) => {
     return new Promise((resolve) => held.push(() => resolve(healthy(received))));
   });
-  const nodes = new Nodes(readSettings({ endpoints: node.endpoint }, {}), TIMEOUT);
+  const nodes = new Nodes(readSettings({ endpoints: node.endpoint }, {}));
   const renew = (hedgeDelay) => nodes.send(RENEWAL, TIMEOUT, { hedgeDelay, purpose: "renewal" });
   const renewals = Array.from({ length: 3 * SLOTS }, () => renew(TIMEOUT));
   await eventually("the first are sent", () => held.length >= SLOTS);
@@ -72,7 +72,7 @@ test("renewal with a short TTL does not wait for slower ones", async (t) => {
 test("late renewal is retried on the connection of others", async (t) => {
   await withEscalation([200, 1_000, 5_000], async (hedgeDelay) => {
     const node = await start(t, (it) => node.received.length === 1 ? HANG : healthy(it));
-    const nodes = new Nodes(readSettings({ endpoints: node.endpoint }, {}), TIMEOUT);
+    const nodes = new Nodes(readSettings({ endpoints: node.endpoint }, {}));
     const renew = () => nodes.send(RENEWAL, TIMEOUT, { hedgeDelay, purpose: "renewal" });
     let isRenewed = false;
     renew().then(() => isRenewed = true);
@@ -87,7 +87,7 @@ test("late renewal leaves a node at which others succeed", async (t) => {
     const slow = await start(t, (it) => slow.received.length === 1 ? HANG : healthy(it));
     const fast = await start(t);
     const endpoints = `${slow.endpoint},${fast.endpoint}`;
-    const nodes = new Nodes(readSettings({ endpoints }, {}), TIMEOUT);
+    const nodes = new Nodes(readSettings({ endpoints }, {}));
     const renew = () => nodes.send(RENEWAL, TIMEOUT, { hedgeDelay, purpose: "renewal" });
     let reply;
     renew().then((found) => reply = found);

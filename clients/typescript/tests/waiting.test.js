@@ -259,20 +259,6 @@ test("wait of years is one request", async (t) => {
   assert.deepEqual(waits, [3_660 * 86_400_000]);
 });
 
-test("long wait is resent after an early timeout", async (t) => {
-  for (const wait of [Infinity, 9_000]) {
-    const replies = [
-      events([["granted", lease()]]),
-      ...Array(2).fill(refused("wait-timeout", 409)),
-    ];
-    const node = await queue(t, () => replies.pop());
-    assert.equal((await new Client({ endpoints: node.endpoint }).acquire("a", { wait })).token, 7);
-    const bodies = node.requests("POST", "/v1/locks/").map(({ body }) => body);
-    assert.ok(bodies.every((body) => body.wait_ms > 8_000_000));
-    assert.equal(new Set(bodies.map((body) => body.request_id)).size, 3);
-  }
-});
-
 test("aborted multi-lock wait leaves all queues", async (t) => {
   const places = ["a", "b"].map((lock, at) => ({ ...PLACE, lock, lease_id: `${at}e`.repeat(16) }));
   const node = await queue(t, () => events(places.map((place) => ["queued", place]), "hang"));

@@ -32,7 +32,7 @@ class TestCluster {
    */
   constructor(endpoints, stop, connect) {
     this.#options = { endpoints, [TEST_SETUP]: { connect } };
-    this.#nodes = new Nodes(readSettings(this.#options, {}), TIMEOUT);
+    this.#nodes = new Nodes(readSettings(this.#options, {}));
     this.#admin = this.client({ timeout: TIMEOUT / 1_000 });
     this.#stop = stop;
   }

@@ -4,8 +4,10 @@
 "use strict";
 
 const { crypto, performance } = require("../builtins.js");
-const { FEATURE_LEVEL } = require("../legacy.js");
 const { TickRecord } = require("./ticks.js");
+
+/** The level that the fake reports in `bad-request`, as a node does. */
+const FEATURE_LEVEL = 9;
 
 /**
  * @typedef {object} Claim One lock of a request.
@@ -30,7 +32,6 @@ class Rejection extends Error {
    */
   constructor(status, type, detail, fields) {
     super(detail);
-    // Without the level, a client would take the fake for an old node.
     const level = type === "bad-request" ? { feature_level: FEATURE_LEVEL } : {};
     this.problem = { type, title: type, status, detail, outcome: "not_done", ...level, ...fields };
   }
