@@ -16,6 +16,8 @@ ACQUIRE = b"POST /v1/locks"
 STREAM = b"text/event-stream"
 #: The request line of a renewal, with its lease ID.
 RENEWAL = re.compile(rb"POST /v1/leases/([^/ ]+)/renew ")
+#: The header line of a request that has the client's cluster ID.
+CLUSTER_HEADER = re.compile(rb"\r\noarlock-cluster:[^\r]*", re.IGNORECASE)
 
 
 class Proxy:
@@ -28,6 +30,8 @@ class Proxy:
         self.is_silent = False
         #: Whether requests for event streams are forwarded. Otherwise they are rejected with 429.
         self.has_streams = True
+        #: Whether to remove the header `Oarlock-Cluster` from plaintext requests.
+        self.drops_cluster_id = False
         #: The number of further plain acquires to reject with 429.
         self.quota_rejections = 0
         #: The number of further responses to acquires to drop, each by closing its connection.
@@ -161,7 +165,7 @@ class Proxy:
                 await self._flowing.wait()
                 if forwards():
                     self.renewed_leases.update(RENEWAL.findall(part))
-                    to_node.write(part)
+                    to_node.write(CLUSTER_HEADER.sub(b"", part) if self.drops_cluster_id else part)
                     await to_node.drain()
 
         async def forward_responses() -> None:

@@ -12,13 +12,15 @@ from typing import Self
 
 from testbed import Cluster, eventually_async, in_thread
 
-from .client import SLOW_HOST_ERRORS, Client, Lock, LockOptions
+from .client import SLOW_HOST_ERRORS, Client, Event, Lock, LockOptions
 from .context import LONG, Context
 from .failure import ConformanceError, TimingError
 from .proxy import Proxy
 
 #: The TTL of the busy lock, which nothing renews. It outlasts the time limit of a scenario.
 BUSY_TTL_MS = 1_000_000
+#: The end of the error of a call that has reached its deadline after responses of another cluster.
+RESTART_ADVICE = "if the cluster was replaced, restart this program"
 
 
 @dataclass(frozen=True)
@@ -132,10 +134,19 @@ async def expect_granted(context: Context, client: Client, part: str) -> None:
     await lock.release()
 
 
-async def change_reason(context: Context, other: Cluster) -> str:
-    """Returns the reason that a client gives when its endpoints lead from `context.cluster` to `other`."""
-    own_id, other_id = await cluster_ids(context, other)
-    return f"the endpoints now belong to cluster {other_id}, not to cluster {own_id}"
+def expect_restart_advice(context: Context, event: Event, both_ids: tuple[str, str]) -> None:
+    """Checks that the error of a call names both clusters, and ends with the advice to restart."""
+    message = " ".join(event.rest)
+    # The CLI may print further lines after its error.
+    has_advice = message.endswith(RESTART_ADVICE) if context.is_library else RESTART_ADVICE in message
+    if not has_advice or not all(cluster_id in message for cluster_id in both_ids):
+        raise TimingError(f"a client reported `{event}`; expected the IDs {both_ids}, and then `{RESTART_ADVICE}`")
+
+
+async def expect_foreign(context: Context, client: Client, both_ids: tuple[str, str]) -> None:
+    """Checks that an acquire fails, because only another cluster responds."""
+    lock = client.lock(context.name("foreign"), options=LockOptions(LONG))
+    expect_restart_advice(context, await lock.refused(*SLOW_HOST_ERRORS), both_ids)
 
 
 async def rejection_reason(context: Context, other: Cluster) -> str:

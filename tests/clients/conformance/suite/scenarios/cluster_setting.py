@@ -6,7 +6,7 @@ from testbed import in_thread
 
 from ..client import LockOptions
 from ..context import LONG, PRIVATE, Context, scenario
-from ..workload import Workload, change_reason, expect_granted, expect_unreachable
+from ..workload import RESTART_ADVICE, Workload, cluster_ids, expect_foreign, expect_granted, rejection_reason
 
 
 @scenario("OARLOCK_CLUSTER passes a foreign first endpoint", PRIVATE)
@@ -25,15 +25,13 @@ async def never_changes(context: Context) -> None:
     client = await context.impatient_client(endpoint, CLUSTER=await in_thread(context.cluster.cluster_id))
     workload = await Workload.start(context, client, LONG)
 
-    reason = await change_reason(context, foreign)
     proxy.redirect(foreign.nodes[0].port)
-    await expect_unreachable(workload.waiter, reason)
-    await expect_unreachable(workload.acquire_busy_lock(), reason)
+    await workload.outlast_timeout(proxy, await rejection_reason(context, foreign), RESTART_ADVICE)
+    await expect_foreign(context, client, await cluster_ids(context, foreign))
 
-    # Only those calls have failed, so the lock is still held.
+    # Only those calls have failed, so the hold and the wait continue.
     proxy.redirect(own_port)
-    await workload.holder.release()
-    await workload.free_busy_lock()
+    await workload.finish()
 
 
 @scenario("OARLOCK_CLUSTER stays valid across restores, but not for a drill", PRIVATE)
@@ -48,7 +46,7 @@ async def across_restores(context: Context) -> None:
     await expect_granted(context, client, "second")
 
 
-@scenario("OARLOCK_CLUSTER is sent again after a second restore of its cluster", PRIVATE, on_command=False)
+@scenario("OARLOCK_CLUSTER is not sent again once the client has followed a restore", PRIVATE, on_command=False)
 async def second_restore(context: Context) -> None:
     source_id = await in_thread(context.cluster.cluster_id)
     first, second = [await context.restore_cluster("--first-restore") for _ in range(2)]
@@ -57,11 +55,10 @@ async def second_restore(context: Context) -> None:
     context.cluster = first
     await expect_granted(context, client, "first")
 
-    reason = await change_reason(context, second)
+    # The second restore would accept the named ID, but lacks the locks of the first restore.
     proxy.redirect(second.nodes[0].port)
-    await expect_unreachable(client.lock(context.name("rejected"), options=LockOptions(LONG)), reason)
-    context.cluster = second
-    await expect_granted(context, client, "second")
+    for _ in range(2):
+        await expect_foreign(context, client, await cluster_ids(context, second))
 
 
 @scenario("OARLOCK_CLUSTER is invalid or empty", on_fake=False)

@@ -12,7 +12,7 @@ from ..client import LockOptions
 from ..context import LONG, PRIVATE, Context, scenario
 from ..name_server import HOST_NAMES, NameServer
 from ..proxy import Proxy
-from ..workload import Workload, change_reason, expect_granted, expect_lost, expect_unreachable, rejection_reason
+from ..workload import RESTART_ADVICE, Workload, expect_granted, expect_lost, expect_unreachable, rejection_reason
 
 #: The first address of the name, and the one to which the client's cluster moves.
 OLD_ADDRESS, NEW_ADDRESS = "127.0.0.1", "127.0.0.2"
@@ -64,7 +64,7 @@ async def kept_address_while_failing(context: Context) -> None:
 
     endpoint.dns.fail()
     endpoint.old_address.redirect(foreign.nodes[0].port)
-    await workload.outlast_timeout(endpoint.old_address, await rejection_reason(context, foreign))
+    await workload.outlast_timeout(endpoint.old_address, await rejection_reason(context, foreign), RESTART_ADVICE)
 
     await endpoint.listen_at_new_address()
     endpoint.dns.addresses = [NEW_ADDRESS]
@@ -79,7 +79,7 @@ async def foreign_and_dead_address(context: Context) -> None:
     workload = await Workload.start(context, await context.impatient_client(str(endpoint), endpoint.dns), LONG)
 
     endpoint.old_address.redirect(foreign.nodes[0].port)
-    await workload.outlast_timeout(endpoint.old_address, await rejection_reason(context, foreign))
+    await workload.outlast_timeout(endpoint.old_address, await rejection_reason(context, foreign), RESTART_ADVICE)
 
     # The foreign address stays, so the client must pass it.
     await endpoint.listen_at_new_address()
@@ -89,17 +89,15 @@ async def foreign_and_dead_address(context: Context) -> None:
 @scenario("DNS lists only addresses of another cluster", PRIVATE)
 async def only_foreign_addresses(context: Context) -> None:
     endpoint, foreign = await NamedEndpoint.start(context), await context.start_cluster()
-    client = await context.impatient_client(str(endpoint), endpoint.dns)
-    workload = await Workload.start(context, client, LONG if context.is_library else context.ttl)
+    workload = await Workload.start(context, await context.impatient_client(str(endpoint), endpoint.dns), LONG)
 
-    reason = await change_reason(context, foreign)
-    context.cluster = foreign
-    await endpoint.listen_at_new_address()
+    await context.proxy(foreign.nodes[0].port, NEW_ADDRESS, endpoint.old_address.own_port)
     endpoint.dns.addresses = [OLD_ADDRESS, NEW_ADDRESS]
     endpoint.old_address.redirect(foreign.nodes[0].port)
-    await expect_unreachable(workload.waiter, reason)
-    await expect_lost(context, workload.holder)
-    await expect_granted(context, client, "next")
+    await workload.outlast_timeout(endpoint.old_address, await rejection_reason(context, foreign), RESTART_ADVICE)
+
+    endpoint.old_address.redirect(context.cluster.nodes[0].port)
+    await workload.finish()
 
 
 @scenario('DNS says "no such name", which replaces the kept addresses', PRIVATE)

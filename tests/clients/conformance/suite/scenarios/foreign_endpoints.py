@@ -9,7 +9,7 @@ from testbed import HOST, Cluster, in_thread, reserve_port
 from ..context import LONG, PRIVATE, Context, scenario
 from ..dev_cluster import DevCluster
 from ..proxy import Proxy
-from ..workload import Workload, expect_granted, rejection_reason
+from ..workload import RESTART_ADVICE, Workload, expect_granted, rejection_reason
 
 
 async def _closed_proxy(context: Context) -> tuple[Proxy, str]:
@@ -95,7 +95,7 @@ async def _finish_after_outage(context: Context, workload: Workload) -> None:
 async def outage(context: Context) -> None:
     workload, own_proxy, foreign_proxy, foreign = await _start_beside_foreign(context)
     await own_proxy.end()
-    await workload.outlast_timeout(foreign_proxy, await rejection_reason(context, foreign))
+    await workload.outlast_timeout(foreign_proxy, await rejection_reason(context, foreign), RESTART_ADVICE)
     await own_proxy.start(HOST, own_proxy.own_port)
     await _finish_after_outage(context, workload)
 

@@ -64,8 +64,7 @@ async def fetch_rejected(context: Context) -> None:
 
 @scenario("ID token: a request with an expired token outlasts an outage of the issuer", MOCK)
 async def expired(context: Context) -> None:
-    # An older node has no `auth_error`.
-    handler = rejects(jwt(0), problem("unauthenticated", 401, detail="the JWT has expired"))
+    handler = rejects(jwt(0), problem("unauthenticated", 401, auth_error="jwt-expired"))
     issuer = scripted(issued(jwt(0)), Response(500), then=always(issued(jwt(1))))
     client, _, node = await _start_job(context, issuer, handler)
     expect("the result of the acquire", (await client.lock_and_release("a")).outcome, "held")

@@ -63,11 +63,9 @@ async def unknown_key(context: Context) -> None:
 @scenario("JWT fallback: it also starts while the cluster fetches the key", MOCK)
 async def key_pending(context: Context) -> None:
     rotation = await KeyRotation().start(context)
-    # An older node has no `auth_error`.
-    for token, fields in ((NEW, {"auth_error": "jwt-key-pending"}), (NEWER, {"detail": "the keys are being fetched"})):
-        await rotation.rotate(token)
-        rotation.node.handler = accepts(OLD, problem("jwt-undecided", 503, **fields))
-        await rotation.expect_tokens(token, OLD)
+    await rotation.rotate(NEW)
+    rotation.node.handler = accepts(OLD, problem("jwt-undecided", 503, auth_error="jwt-key-pending"))
+    await rotation.expect_tokens(NEW, OLD)
 
 
 @scenario("JWT fallback: the token file is reloaded first", MOCK)

@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 from testbed import eventually_async, in_thread
 
 from ..client import SLOW_HOST_ERRORS, LockOptions
 from ..clock import now
-from ..context import LONG, PRIVATE, WITH_CALLS, Context, scenario
+from ..context import LONG, MOCK, PRIVATE, WITH_CALLS, Context, scenario
 from ..dev_cluster import DevCluster
 from ..failure import ConformanceError, TimingError, expect
+from ..mock_server import Handler, healthy
 from ..workload import (
+    RESTART_ADVICE,
     Workload,
-    change_reason,
     cluster_ids,
+    expect_foreign,
     expect_granted,
     expect_lost,
-    expect_unreachable,
+    expect_restart_advice,
     occupy,
 )
-
-#: A call may stop this fraction of its timeout early, because no further attempt fits.
-EARLY_FRACTION = 0.5
 
 
 @scenario("a restore keeps locks and waits, and the old cluster is not used again", PRIVATE)
@@ -40,60 +40,85 @@ async def restore(context: Context) -> None:
     both_ids = await cluster_ids(context, old)
     proxy.redirect(old.nodes[0].port)
     if context.is_library:
-        await expect_unreachable(client.lock(context.name("old"), options=LockOptions(LONG)), *both_ids)
-    await expect_lost(context, workload.holder, *both_ids)
+        await expect_foreign(context, client, both_ids)
+    await expect_lost(context, workload.holder, *both_ids, RESTART_ADVICE)
 
 
-@scenario("an emptied cluster ends a hold and a wait, and serves the next call", PRIVATE)
+@scenario("a restore keeps locks and waits behind a gateway that drops the request's cluster ID", PRIVATE)
+async def restore_behind_gateway(context: Context) -> None:
+    proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+    proxy.drops_cluster_id = True
+    source_id = await in_thread(context.cluster.cluster_id)
+    workload = await Workload.start(context, await context.client(endpoint), context.ttl)
+
+    context.cluster = await context.restore_cluster("--first-restore")
+    proxy.redirect(context.cluster.nodes[0].port)
+    await workload.outlast_ttl()
+    await workload.finish()
+
+    # After a second restore, the named ID is one of two ancestors.
+    context.cluster = await context.restore_cluster("--first-restore")
+    proxy.redirect(context.cluster.nodes[0].port)
+    await expect_granted(context, await context.client(endpoint, CLUSTER=source_id), "named")
+
+
+@scenario("a restore is followed if any entry of `Oarlock-Restored-From` has the client's ID", MOCK)
+async def list_of_ancestors(context: Context) -> None:
+    own, restored, other = (digit * 32 for digit in "abc")
+
+    def restored_from(*lines: str) -> Handler:
+        headers = (f"Oarlock-Cluster: {restored}", *(f"Oarlock-Restored-From: {line}" for line in lines))
+        return lambda request: replace(healthy(request), headers=headers)
+
+    for lines in ([f"{own},{other}"], [f"{other} , {own}"], [other, own, other]):
+        client, node = await context.mock_client(restored_from(*lines), CLUSTER=own)
+        expect(f"the result with {lines}", (await client.lock_and_release("a")).outcome, "held")
+        expect("the ID of the last request", node.requests[-1].headers["oarlock-cluster"], restored)
+
+
+@scenario("an emptied cluster is never used, and a hold ends only with its TTL", PRIVATE)
 async def emptied(context: Context) -> None:
     proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
     client = await context.impatient_client(endpoint)
-    # In a library, the wait ends the hold at once. The holder of the CLI is another process.
-    workload = await Workload.start(context, client, LONG if context.is_library else 2 * context.ttl)
+    holder = client.lock(context.name(), options=LockOptions(2 * context.ttl))
+    await holder.held()
 
     old_id = await in_thread(context.cluster.cluster_id)
     await in_thread(context.cluster.start_empty)
     new_id = await in_thread(context.cluster.cluster_id)
-    await expect_unreachable(workload.waiter, f"the endpoints now belong to cluster {new_id}, not to cluster {old_id}")
-    await expect_lost(context, workload.holder, old_id, new_id)
-
-    # Nothing is sent to the new cluster for the old locks and requests, not even a release.
-    if context.is_library:
-        workload.holder.request_release()
-        await workload.holder.next("gone")
-    await asyncio.sleep(context.timeout)
+    await expect_lost(context, holder, old_id, new_id, RESTART_ADVICE)
+    # A new process of the CLI has no cluster yet. If the first call changed the cluster, the second would succeed.
+    for _ in range(2 if context.is_library else 0):
+        await expect_foreign(context, client, (old_id, new_id))
     with_new_id = [head.splitlines()[0] for head in proxy.request_heads if f"oarlock-cluster: {new_id}" in head]
     expect("the requests with the new cluster ID", with_new_id, [])
-    expect("the grants of the new cluster", (await context.lock_state(*workload.waiter.names))["token_ceiling"], 0)
 
-    await expect_granted(context, client, "next")
+    await expect_granted(context, await context.client(endpoint), "restarted")
 
 
-@scenario("an emptied cluster rejects a call for its whole timeout, and serves the next", PRIVATE, on_command=False)
-async def emptied_before_call(context: Context) -> None:
+@scenario("an emptied cluster ends a wait only at its deadline", PRIVATE)
+async def emptied_during_wait(context: Context) -> None:
     empty = await context.start_cluster()
+    both_ids = await cluster_ids(context, empty)
     proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
-    client = await context.impatient_client(endpoint)
-    holder = client.lock(context.name(), options=LockOptions(LONG))
-    await holder.held()
+    # The redirect can come before the first response, from which the client would take its ID.
+    client = await context.impatient_client(endpoint, CLUSTER=both_ids[0])
+    name, wait = context.name(), 2 * context.ttl
+    await occupy(context, name)
+    began = now()
+    waiter = client.lock(name, options=LockOptions(LONG, wait=wait))
+    await context.until_queue(name, 1)
 
-    reason = await change_reason(context, empty)
     context.cluster = empty
     proxy.redirect(empty.nodes[0].port)
-    # A call that finds its pooled connection closed has not been rejected for its whole timeout.
-    await asyncio.sleep(context.timeout / 2)
-    began = now()
-    lock = client.lock(context.name("first"), options=LockOptions(LONG))
-    refused = await lock.refused(*SLOW_HOST_ERRORS)
-    lock.expect_text(refused, reason)
-    if refused.at - began < (1 - EARLY_FRACTION) * context.timeout * 1000:
-        raise ConformanceError(f"{lock}: changed the cluster after {refused.at - began} ms, before its timeout")
-
-    await expect_lost(context, holder, reason)
-    await expect_granted(context, client, "next")
+    # On a slow host, the wait can time out before the redirect.
+    refused = await waiter.refused(*SLOW_HOST_ERRORS, "wait-timeout")
+    expect_restart_advice(context, refused, both_ids)
+    if refused.at - began < wait * 1000:
+        raise ConformanceError(f"{waiter}: gave up its wait of {wait} s after {refused.at - began} ms")
 
 
-@scenario("an emptied cluster ends a watch", PRIVATE, languages=WITH_CALLS)
+@scenario("an emptied cluster fails a watch as an unreachable cluster does", PRIVATE, languages=WITH_CALLS)
 async def emptied_during_watch(context: Context) -> None:
     empty = await context.start_cluster()
     proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
@@ -102,15 +127,13 @@ async def emptied_during_watch(context: Context) -> None:
     watch = asyncio.ensure_future(client.call("watch", context.name()))
     await eventually_async("the watch has started", lambda: any("watch" in head for head in proxy.request_heads))
 
-    reason = await change_reason(context, empty)
-    context.cluster = empty
     proxy.redirect(empty.nodes[0].port)
     try:
         event = await asyncio.wait_for(watch, 3 * context.ttl)
     except TimeoutError:
-        raise TimingError(f"{client}: the watch has not ended") from None
-    if event.outcome != "refused unreachable" or reason not in str(event):
-        raise TimingError(f"{client}: the watch reported `{event}`; expected unreachable, with `{reason}`")
+        raise TimingError(f"{client}: the watch has not failed") from None
+    expect("the result of the watch", event.outcome, "refused unreachable")
+    expect_restart_advice(context, event, await cluster_ids(context, empty))
 
 
 @scenario("a restart of `oarlock dev` causes no error", PRIVATE)
