@@ -104,7 +104,7 @@ class Cluster(testbed.Cluster):
 
     def create_token(self, right: str) -> Path:
         file = self.directory / f"token-{next(NUMBERS)}"
-        file.write_text(self("tokens", "create", file.name, "--right", right))
+        file.write_text(self("tokens", "create", file.name, "--permission", right))
         return file
 
 

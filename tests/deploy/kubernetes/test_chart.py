@@ -28,8 +28,6 @@ ORIGINALS = {
 GATE = {"enabled": True, "namespaces": {"shop": "prod/shop"}}
 # The latest release. Its chart must stay upgradable.
 RELEASE = "0d52703"
-# Its chart lacks many values, which are then also missing after `--reuse-values`.
-RELEASE_0_3_0 = "90e2901"
 # Argo CD passes the cluster's kinds to `helm template`. Helm and Flux discover them.
 CLUSTER_KINDS = ["--api-versions", "batch/v1/Job"]
 RECOMMENDED_LABELS = [
@@ -109,10 +107,10 @@ def render(values: dict, *options: str, namespace: str = "locks", chart: str = C
 
 
 @functools.cache
-def released_chart(commit: str) -> str:
+def released_chart() -> str:
     # That chart links to other files under cluster/.
-    plane.run(f"git archive {commit}:cluster --prefix {commit}/ | tar -xC {LAB}")
-    return f"{LAB}/{commit}/helm/oarlock"
+    plane.run(f"git archive {RELEASE}:cluster --prefix {RELEASE}/ | tar -xC {LAB}")
+    return f"{LAB}/{RELEASE}/helm/oarlock"
 
 
 def run(command: str, stdin: object = None) -> str:
@@ -329,17 +327,11 @@ class Rendering(unittest.TestCase):
         self.addCleanup(api, "DELETE", f"/api/v1/namespaces/{name}")
 
     def test_released_chart_upgrades_and_rolls_back(self) -> None:
-        self.check_upgrade_and_rollback(RELEASE)
-
-    def test_chart_0_3_0_upgrades_and_rolls_back(self) -> None:
-        self.check_upgrade_and_rollback(RELEASE_0_3_0)
-
-    def check_upgrade_and_rollback(self, commit: str) -> None:
-        namespace = f"released-{commit}"
+        namespace = "released"
         self.create_namespace(namespace)
         # No host matches the node selector, so no pod runs, and a hook would never finish.
         options = f"--namespace {namespace} --no-hooks"
-        run(f"helm install oarlock {released_chart(commit)} {options} --values -", RELEASED_VALUES)
+        run(f"helm install oarlock {released_chart()} {options} --values -", RELEASED_VALUES)
         self.addCleanup(run, f"helm uninstall oarlock {options}")
         expected = render(RELEASED_VALUES, *CLUSTER_KINDS, namespace=namespace)
         # `--reuse-values` hides the defaults of all values that are new.
@@ -373,6 +365,7 @@ class Rendering(unittest.TestCase):
             ({"gate": GATE | {"accessTokenSecret": "a"}}, "needs a cluster with TLS"),
             ({"tls": {"certManager": {"issuerRef": {"name": "ca"}}}}, "set tls.certManager.enabled"),
             ({"tls": {"existingSecret": "a", "certManager": {"enabled": True}}}, "not both"),
+            ({"valuesVersion": None}, "--reset-then-reuse-values"),
         ]:
             done = helm(values, "template")
             self.assertNotEqual(done.returncode, 0, values)

@@ -10,7 +10,7 @@ from kubelet import IPV4, IPV6, Kubelet, jobs
 from plane import LAB, api
 from shell import Shell, block
 from shop import workload
-from test_chart import CHART, CLUSTER_KINDS, RELEASE_0_3_0, apply, released_chart, render
+from test_chart import CHART, CLUSTER_KINDS, apply, released_chart, render
 from testbed import eventually
 
 PAGE = "operations/helm.md"
@@ -127,7 +127,7 @@ class Release(unittest.TestCase):
         api("POST", "/api/v1/namespaces", {"metadata": {"name": "argo"}})
         self.addCleanup(plane.delete_namespace, "argo")
         # The upgrade must replace the pods, and the latest release may have the same pods.
-        self.assertTrue(argo_sync({}, released_chart(RELEASE_0_3_0)))
+        self.assertTrue(argo_sync({"cluster": {"settings": {"OARLOCK_WORKER_THREADS": "1"}}}, released_chart()))
         released = self.uids()
         with jobs(self.kubelet):
             self.assertTrue(argo_sync({}))
@@ -148,7 +148,7 @@ class Release(unittest.TestCase):
         plane.delete_namespace("shop")
         api("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
         shell(
-            f"{admin} tokens create gate --right inspect:prod/ | "
+            f"{admin} tokens create gate --permission inspect:prod/ | "
             "kubectl create secret generic gate --from-file token=/dev/stdin"
         )
         shell(f"{admin} freeze prod/ --for 1h --reason migration")

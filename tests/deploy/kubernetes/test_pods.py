@@ -11,12 +11,11 @@ import plane
 from kubelet import IPV6, Kubelet, jobs
 from plane import LAB, api
 from shell import Shell, block
+from test_chart import RELEASE
 from testbed import eventually
 
 PAGE = "operations/kubernetes.md"
 MANUAL = Path("docs", PAGE).read_text()
-# The last release with RollingUpdate.
-RELEASE = "31b3107"
 UPDATE = "kubectl apply --kustomize . && $k/update"
 
 
@@ -44,6 +43,8 @@ class Pods(unittest.TestCase):
     def test_update_from_release_keeps_quorum(self) -> None:
         shell = self.terminal("default")
         plane.run(f"git archive {RELEASE}:cluster/kubernetes --prefix released/ | tar -xC {LAB}")
+        # The update must replace the pods, and the latest release may have the same pods.
+        plane.run(f"sed -i 's/terminationGracePeriodSeconds: /&1/' {LAB}/released/statefulset.yaml")
         shell("kubectl config set-context --current --namespace default; k=cluster/kubernetes")
         shell(f"kubectl apply --filename {LAB}/released && $k/update")
         first = self.uids()
@@ -173,7 +174,7 @@ class Pods(unittest.TestCase):
         setting = ", OARLOCK_BREAK_GLASS_HASH=" + re.findall(r'hash = "(\w+)"', text)[0]
         shell(f"sed -i 's/LEVEL=info/&{setting}/' kustomization.yaml; {UPDATE}")
         shell("mv admin.txt lost.txt; head -1 break-glass.txt > admin.txt")
-        shell("admin tokens create second --right admin > second.txt")
+        shell("admin tokens create second --permission admin > second.txt")
         shell(f"sed -i 's/{setting}//' kustomization.yaml; {UPDATE}")
         self.assertIn("token is unknown", shell("admin tokens list && true", status=2))
         shell("mv second.txt admin.txt; admin tokens list")

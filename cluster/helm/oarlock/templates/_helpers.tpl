@@ -57,31 +57,16 @@ annotations: {{ toJson . }}
 {{/*
 The value `podSecurityContext` or `securityContext`, as JSON. Takes the root context and that name.
 
-`helm upgrade --reuse-values` renders this chart with the values.yaml of the installed chart, so every
-value that chart 0.3.0 lacks can be missing. A missing security context must not remove the pods'
-restrictions then, but it must if the user has set it to null. `valuesVersion` tells these cases apart.
+`helm upgrade --reuse-values` renders this chart with the values.yaml of the chart that was first
+installed. Without `valuesVersion`, that file has no security contexts, and the pods would lose their
+restrictions.
 */}}
 {{- define "oarlock.securityContext" -}}
 {{- $values := (index . 0).Values }}
-{{- $context := get $values (index . 1) | default dict }}
 {{- if not $values.valuesVersion }}
-  {{- $context = mergeOverwrite (get (include "oarlock.releasedSecurityContexts" . | fromYaml) (index . 1)) $context }}
+  {{- fail "the reused values lack the defaults of this chart: upgrade with --reset-then-reuse-values instead of --reuse-values" }}
 {{- end }}
-{{- toJson $context }}
-{{- end }}
-
-{{- define "oarlock.releasedSecurityContexts" -}}
-podSecurityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{- get $values (index . 1) | default dict | toJson }}
 {{- end }}
 
 {{/* The fields that all pods share. Takes the root context and the values of a component. */}}
