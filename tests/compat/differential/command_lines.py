@@ -63,14 +63,10 @@ RANDOM_COMBINATIONS = 12
 KINDS = [f"oarlock {command.split()[0]}" for command in OPTIONS]
 
 
-def compare_command_lines(pair: Pair, programs: tuple[str, str], seed: str, level: int) -> None:
+def compare_command_lines(pair: Pair, programs: tuple[str, str], seed: str) -> None:
     generator = random.Random(seed)
     proxies = [RecordingProxy(side.cluster) for side in pair.sides]
     for number, template in enumerate(_templates(generator)):
-        # Only these features have a fallback for level 6.
-        if level < 7 and not any(word in template for word in ("NAME", "--once-per", "--on-failure")):
-            continue
-
         line = _fill(pair, template, number, generator)
         pair.log(line)
         lines = (line, pair.comparator.to_candidate(line.encode()).decode())

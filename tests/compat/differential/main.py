@@ -4,7 +4,7 @@ Each scenario sends the same seeded requests to a node of the release, the refer
 candidate cluster. The responses must be equal, apart from added fields, texts for people and the
 listed corrections.
 
-    scenarios.py       single nodes, mixed clusters and the CLIs, at feature levels 6 to 9
+    scenarios.py       single nodes, mixed clusters and the CLIs
     self_check.py      injected differences, which the test must detect
     workload/          the requests
     command_lines.py   the command lines, whose requests `proxy.py` records

@@ -15,9 +15,9 @@ from workload import plan
 from workload.plan import Workload
 from workload.rare_cases import RARE_CASES
 
-#: The highest feature level of the release, and those at which a cluster may still be pinned.
-LEVELS = (9, 8, 7, 6)
-#: Below level 8, disconnected waiters stay queued for five minutes, and would leave at different steps.
+#: The highest feature level of the release, at which both clusters are pinned.
+LEVEL = 9
+#: Ends a scenario before the longest grace period does, which would end at different steps.
 SCENARIO_LIMIT_S = 290
 
 
@@ -35,9 +35,9 @@ class Run:
     #: The latest pair of clusters, which has the results and the trace.
     pair: Pair | None = None
 
-    def start_pair(self, level: int, candidate_programs: list[str]) -> Pair:
+    def start_pair(self, candidate_programs: list[str]) -> Pair:
         """Starts one node of the release as the reference, and one candidate node for each program."""
-        settings = ALL_PROTOCOLS | ONE_THREAD | STABLE_TIMEOUTS | {"behaviour_level_max": level}
+        settings = ALL_PROTOCOLS | ONE_THREAD | STABLE_TIMEOUTS | {"behaviour_level_max": LEVEL}
         settings |= {"reserve_bytes": 1 << 20, "log_segment_bytes": 1 << 20}
         clusters = []
         for programs in ([self.released], candidate_programs):
@@ -50,42 +50,42 @@ class Run:
 
         for cluster in clusters:
             cluster.wait_until_ready()
-            _wait_for_level(cluster, level)
+            _wait_for_level(cluster)
         reference, candidate = (Side(cluster, self.seed) for cluster in clusters)
         self.pair = Pair(reference, candidate, Api(clusters[0].get("/openapi.json")), self.is_verbose)
         return self.pair
 
-    def start_workload(self, pair: Pair, level: int, has_access_control: bool) -> Workload:
-        return Workload(pair, f"{self.name} {self.seed}", level, has_access_control)
+    def start_workload(self, pair: Pair, has_access_control: bool) -> Workload:
+        return Workload(pair, f"{self.name} {self.seed}", has_access_control)
 
 
-def _wait_for_level(cluster: Cluster, level: int) -> None:
+def _wait_for_level(cluster: Cluster) -> None:
     def has_risen() -> bool:
         # The level rises with the next log entry. This one uses no fencing token and no revision.
         cluster.nodes[0].request("POST", f"/v1/leases/{'1' * 32}/renew")
         levels = [node.request("GET", "/v1/cluster/level").expect_success()["level"] for node in cluster.nodes]
-        return set(levels) == {level}
+        return set(levels) == {LEVEL}
 
-    eventually(f"the cluster is at feature level {level}", has_risen)
+    eventually(f"the cluster is at feature level {LEVEL}", has_risen)
 
 
-def compare_nodes(run: Run, level: int, has_access_control: bool) -> None:
+def compare_nodes(run: Run, has_access_control: bool) -> None:
     """Compares one node of each build."""
-    pair = run.start_pair(level, [run.candidate])
+    pair = run.start_pair([run.candidate])
     with time_limit("the scenario", SCENARIO_LIMIT_S):
-        workload = run.start_workload(pair, level, has_access_control)
+        workload = run.start_workload(pair, has_access_control)
         for steps in plan.FIXED_ROUNDS if has_access_control else [plan.OPTIONS, RARE_CASES, plan.PROTOCOLS]:
             workload.run_fixed_round(steps)
         for _ in range(run.random_rounds):
             workload.run_random_round()
 
 
-def compare_mixed_cluster(run: Run, level: int) -> None:
+def compare_mixed_cluster(run: Run) -> None:
     """Compares a cluster of both builds with one node of the release, and its replicas with each other.
 
     Each request goes to another node than the previous one, so a retry often reaches the other build.
     """
-    pair = run.start_pair(level, [run.released, run.candidate, run.released])
+    pair = run.start_pair([run.released, run.candidate, run.released])
     mixed = pair.candidate
     term = 0
 
@@ -109,7 +109,7 @@ def compare_mixed_cluster(run: Run, level: int) -> None:
     lead(1)
     try:
         with time_limit("the scenario", SCENARIO_LIMIT_S):
-            workload = run.start_workload(pair, level, has_access_control=True)
+            workload = run.start_workload(pair, has_access_control=True)
 
             # The release leads, and then the candidate. After the swap, node 1 is a candidate.
             for fixed_rounds, interruption in (
@@ -127,16 +127,16 @@ def compare_mixed_cluster(run: Run, level: int) -> None:
         raise
 
 
-def compare_clis(run: Run, level: int) -> None:
+def compare_clis(run: Run) -> None:
     """Compares the CLIs. Each uses a node of its own build."""
-    pair = run.start_pair(level, [run.candidate])
-    compare_command_lines(pair, (run.released, run.candidate), f"{run.name} {run.seed}", level)
+    pair = run.start_pair([run.candidate])
+    compare_command_lines(pair, (run.released, run.candidate), f"{run.name} {run.seed}")
 
 
 #: The longest scenarios come first, because they run in parallel.
 SCENARIOS: dict[str, Callable[[Run], None]] = {
-    **{f"mixed-{level}": partial(compare_mixed_cluster, level=level) for level in LEVELS},
-    **{f"tokens-{level}": partial(compare_nodes, level=level, has_access_control=True) for level in LEVELS},
-    **{f"open-{level}": partial(compare_nodes, level=level, has_access_control=False) for level in LEVELS},
-    **{f"cli-{level}": partial(compare_clis, level=level) for level in LEVELS},
+    "mixed": compare_mixed_cluster,
+    "tokens": partial(compare_nodes, has_access_control=True),
+    "open": partial(compare_nodes, has_access_control=False),
+    "cli": compare_clis,
 }

@@ -7,7 +7,7 @@ import replicas
 from comparison import Comparator
 from messages import Fields, Request, Response
 from pair import DifferenceError
-from scenarios import LEVELS, Run
+from scenarios import Run
 from side import Side
 from tally import Tally
 from workload import lifecycles
@@ -30,14 +30,14 @@ DIFFERENT: list[tuple[Fields, Fields]] = [
 
 
 def check_detection(run: Run) -> None:
-    pair = run.start_pair(LEVELS[0], [run.released])
+    pair = run.start_pair([run.released])
     for expected, actual in DIFFERENT:
         differences = list(Comparator(pair.api.field_names).compare(expected, actual))
         assert differences, f"the comparison treats {expected} and {actual} as equal"
     assert Tally().gaps(pair.api, KINDS), "a run without requests would pass"
 
     before = replicas.take_snapshots(pair.reference)
-    workload = run.start_workload(pair, LEVELS[0], has_access_control=False)
+    workload = run.start_workload(pair, has_access_control=False)
     _expect_difference("a changed row", lambda: replicas.check_equal(before + replicas.take_snapshots(pair.reference)))
 
     # This changes no response to the acquire itself.

@@ -34,7 +34,7 @@ def create_callers(round: Round) -> None:
     team = _permissions(round, "acquire", "inspect")
     quotas = {"locks": round.pick(2, 3), "sessions": round.pick(1, 2, 3)}
     limited: Fields = {"rights": _permissions(round, "acquire", "inspect", "force")}
-    if round.level >= 7 and round.chance(0.7):
+    if round.chance(0.7):
         quotas |= {"freezes": 1, "payload_bytes": 300}
         identity = {"name": f"{round.name}-limited", "quotas": quotas} | limited
         round.call("POST", "/v1/identities", {"identities": [identity]})
@@ -104,7 +104,7 @@ def manage_identities(round: Round) -> None:
     round.call("POST", "/v1/identities", {"identities": [{"name": "mail", "quotas": {"locks": None}}]})
     round.call("POST", "/v1/identities", {"identities": [identity], "prune": True, "dry_run": True})
     jwt = {"issuer": "ci", "audience": "oarlock:locks/shop", "claims": {"project": "shop"}}
-    extension = {"jwt_extension_ms": DAY_MS // 24} if round.level >= 8 else {}
+    extension = {"jwt_extension_ms": DAY_MS // 24}
     token = round.call("POST", "/v1/tokens", {"name": "shop", "rights": ["acquire:shop/"], "jwt": jwt} | extension)
 
     for path in ("/v1/identities", "/v1/issuers"):

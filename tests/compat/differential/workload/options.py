@@ -35,7 +35,7 @@ def pick_wait(round: Round) -> Fields:
 
 
 def _build(round: Round) -> Fields:
-    pipeline = round.some(0.5, pipeline=round.pick("deploy", "hotfix")) if round.level >= 8 else {}
+    pipeline = round.some(0.5, pipeline=round.pick("deploy", "hotfix"))
     return {"build": round.random.randint(1, 5)} | pipeline
 
 

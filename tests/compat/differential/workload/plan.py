@@ -74,10 +74,9 @@ KINDS = [
 class Workload:
     """Runs rounds against a pair of clusters. The requests depend only on the seed and the reference."""
 
-    def __init__(self, pair: Pair, seed: str, level: int, has_access_control: bool) -> None:
+    def __init__(self, pair: Pair, seed: str, has_access_control: bool) -> None:
         self._pair = pair
         self._random = random.Random(seed)
-        self._level = level
         self._rounds = 0
 
         pair.send(Request("POST", f"/v1/locks/{BLOCKED_LOCK}", {"owner": "test", "ttl_ms": None}))
@@ -109,7 +108,7 @@ class Workload:
         for side in self._pair.sides:
             side.close_connections()
 
-        round = Round(self._pair, self._random, f"r{self._rounds}", self._level)
+        round = Round(self._pair, self._random, f"r{self._rounds}")
         access.create_callers(round)
         return round
 

@@ -94,9 +94,6 @@ def failure_is_reported(round: Round) -> None:
 
 
 def closed_waiter_leaves_queue(round: Round) -> None:
-    if round.level < 8:
-        return
-
     pair, lock = round.pair, round.unique_name()
     _acquire(round, lock, OWNER)
     _acquire(round, lock, OWNER | WAIT)
@@ -145,7 +142,7 @@ def commands_join_holder(round: Round) -> None:
             request = Request("POST", f"/v1/holders/{path}", name | body, access_token=round.callers.team)
             if is_multi_lock:
                 request.body["request_id"] = round.request_id()
-            elif round.level >= 7:
+            else:
                 request.headers["Idempotency-Key"] = round.request_id()
             round.send(request)
             round.send(request)

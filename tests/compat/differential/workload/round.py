@@ -57,7 +57,6 @@ class Round:
     random: random.Random
     #: The start of all names of this round, such as `r3`.
     name: str
-    level: int
     callers: Callers = field(default_factory=Callers)
 
     leases: list[Lease] = field(default_factory=list)
@@ -74,7 +73,7 @@ class Round:
     _unique_names: int = 0
 
     def __post_init__(self) -> None:
-        self.waits = Waits(self.pair, self.level, self._record)
+        self.waits = Waits(self.pair, self._record)
         #: The locks for which random requests compete. The last two belong to other protocols.
         self.locks = [f"{self.name}/{lock}" for lock in ("a/1", "a/2", "a/3", "b/1", "b/2")]
         self.locks += [f"redis/0/{self.name}/1", f"terraform/{self.name}/1"]

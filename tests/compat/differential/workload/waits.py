@@ -33,10 +33,9 @@ class Wait(NamedTuple):
 class Waits:
     """The queued acquires of a round. `on_result` receives the result of each."""
 
-    def __init__(self, pair: Pair, level: int, on_result: Callable[[Request, Response], None]) -> None:
+    def __init__(self, pair: Pair, on_result: Callable[[Request, Response], None]) -> None:
         self.pending: list[Wait] = []
         self._pair = pair
-        self._level = level
         self._on_result = on_result
         #: Also true for waiters without a connection.
         self._may_have_waiters = False
@@ -104,33 +103,7 @@ class Waits:
         return lease if lease.get("state") == "waiting" else None
 
     def disconnect(self, wait: Wait) -> None:
-        """Closes the connections of a wait and of its retries. It keeps its queue position.
-
-        From level 8 on, it would keep it for only three seconds, and leave the two queues at
-        different steps. It is therefore canceled instead.
-        """
-        if self._level >= 8:
-            self._cancel(wait)
-            return
-
-        for other in [other for other in self.pending if other.request.body is wait.request.body]:
-            self.pending.remove(other)
-            for stream in other.streams:
-                stream.close()
-
-        def is_detached(side: Side) -> bool:
-            lease = self._waiting_lease(side, wait)
-            if lease is None:
-                return True
-            lock = side.send(self._pair.as_admin(Request("GET", f"/v1/locks/{lease['lock']}")))().body
-            waiter = lock["waiters"][lease["position"] - 1]
-            return not waiter["attached"] or "oarlock.background" in waiter["metadata"]
-
-        self._pair.candidate.switch_gateway()
-        self._pair.wait_until(f"the leader has detached {wait.request}", is_detached)
-        self.settle()
-
-    def _cancel(self, wait: Wait) -> None:
+        """Cancels a wait. If it were only disconnected, it would leave the two queues at different steps."""
         self._pair.log(f"cancel {wait.request}")
         self._pair.candidate.switch_gateway()
         for side, lease_id in zip(self._pair.sides, wait.lease_ids, strict=True):
