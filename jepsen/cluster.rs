@@ -42,8 +42,6 @@ const LOG_SHOWN: usize = 64 * 1024;
 pub(crate) struct ClusterConfig {
     /// Path of the `oarlock` binary.
     pub(crate) binary: PathBuf,
-    /// Whether the binary is an earlier release, which does not support newer settings.
-    pub(crate) is_old: bool,
     /// Number of members.
     pub(crate) nodes: usize,
     /// Machines with empty disks that may become members.
@@ -64,7 +62,6 @@ impl ClusterConfig {
     pub(crate) fn of(binary: PathBuf) -> Self {
         Self {
             binary,
-            is_old: false,
             nodes: 3,
             spares: 0,
             network: None,
@@ -98,8 +95,6 @@ struct Node {
 /// A cluster of real oarlock processes, with the means to inject faults into it.
 pub(crate) struct Cluster {
     binary: PathBuf,
-    /// Whether the binary is an earlier release.
-    is_old: bool,
     settings: &'static str,
     at: Addresses,
     nodes: Vec<Node>,
@@ -164,11 +159,11 @@ impl Cluster {
             nodes.push(Node { machine, id, join_token: None, may_exit: false, failpoints });
         }
         let (members, leaving, joining) = ((0..config.nodes).collect::<Vec<_>>(), None, None);
-        let (binary, is_old) = (config.binary, config.is_old);
+        let binary = config.binary;
         let (settings, lost_bytes) = (config.settings, 0);
         #[rustfmt::skip]
         let mut cluster = Self {
-            binary, is_old, settings, at, nodes, members, leaving, joining, links, clocks, disks, dir,
+            binary, settings, at, nodes, members, leaving, joining, links, clocks, disks, dir,
             lost_bytes, identity: Identity::default(),
         };
         cluster.write_configurations()?;
@@ -200,15 +195,13 @@ impl Cluster {
         };
         let members: Vec<Member> = self.members.iter().map(member).collect();
 
-        let mut settings = vec![
+        let settings = [
             format!("advertise_peer_address = \"{}\"", at.known[node]),
             "worker_threads = 1".to_owned(),
             "insecure_bind = true".to_owned(),
+            format!("redis_address = \"{}\"", at.redis[node]),
             self.settings.to_owned(),
         ];
-        if !self.is_old {
-            settings.push(format!("redis_address = \"{}\"", at.redis[node]));
-        }
 
         let config = NodeConfig {
             node_id: self.id(node),
@@ -250,11 +243,9 @@ impl Cluster {
         self.at.apis.clone()
     }
 
-    /// Switches all nodes to this binary, effective at their next start. Rewrites the
-    /// configurations, because an earlier release does not support all settings.
-    pub(crate) fn replace_program(&mut self, binary: &Path, is_old: bool) -> Result<(), String> {
-        (self.binary, self.is_old) = (binary.to_owned(), is_old);
-        self.write_configurations()
+    /// Switches all nodes to this binary, effective at their next start.
+    pub(crate) fn replace_program(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
     }
 
     /// The Redis protocol address of each machine.
@@ -370,11 +361,7 @@ impl Cluster {
             command.env("OARLOCK_FAULTS", failpoints.path());
         }
         let Node { machine, join_token, .. } = &mut self.nodes[node];
-        let options = StartOptions {
-            join_token: join_token.as_deref(),
-            is_old_release: self.is_old,
-            ..StartOptions::default()
-        };
+        let options = StartOptions { join_token: join_token.as_deref(), ..StartOptions::default() };
         machine.start(command, options).map_err(|error| format!("start node {node}: {error}"))?;
         self.links.set_process(node, machine.process());
         Ok(())

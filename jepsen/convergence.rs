@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use oarlock_client::wire::{AcquireRequest, History, Lock, Mode, TtlMs};
-use oarlock_client::{Client, ClientError, Options};
+use oarlock_client::{Client, ClientError, ListOptions, Options};
 
 use crate::cluster::Cluster;
 
@@ -125,7 +125,12 @@ async fn read_state(client: &Client, names: &[String]) -> Result<NodeState, Clie
     let before = client.cluster().await?.applied_index;
     let (mut found, mut cursor) = (Vec::new(), None);
     loop {
-        let page = client.list_stale("", cursor.as_deref()).await?;
+        let page = client
+            .list(
+                "",
+                ListOptions { cursor: cursor.as_deref(), stale: true, ..ListOptions::default() },
+            )
+            .await?;
         found.extend(page.locks.into_iter().map(|lock| lock.lock));
         cursor = page.cursor;
         if cursor.is_none() {
@@ -161,7 +166,10 @@ fn without_times(mut lock: Lock) -> Lock {
     for waiter in &mut lock.waiters {
         waiter.waiting_ms = 0;
     }
-    (lock.staleness_ms, lock.why) = (None, None);
+    (lock.staleness_ms, lock.why, lock.lock_delay_ms) = (None, None, None);
+    for freeze in &mut lock.freezes {
+        freeze.ends_in_ms = freeze.ends_in_ms.map(|_| 0);
+    }
     lock
 }
 

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_client::Client;
 use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs};
+use oarlock_client::{Client, ListOptions};
 use oarlock_prove::report::percentile;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -123,7 +123,7 @@ async fn acquire_batch(
         locks,
         ..AcquireManyRequest::default()
     };
-    let taken = client.acquire_many(request).await;
+    let taken = client.acquire_locks(request.into(), |_| {}).await;
     taken.map(drop).map_err(|error| format!("take {LOCKS_PER_REQUEST} leases: {error}"))
 }
 
@@ -131,7 +131,8 @@ async fn acquire_batch(
 async fn watch(endpoints: &[String]) -> Result<Instant, String> {
     let client = client(endpoints, 0);
     loop {
-        let page = client.list("drain/", 1, None).await;
+        let page =
+            client.list("drain/", ListOptions { limit: Some(1), ..ListOptions::default() }).await;
         let page = page.map_err(|error| format!("list the leases: {error}"))?;
         if page.locks.is_empty() {
             return Ok(Instant::now());

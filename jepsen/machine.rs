@@ -32,8 +32,6 @@ pub struct StartOptions<'a> {
     pub join_token: Option<&'a str>,
     /// Passes `--new-cluster`, so that the initial members do not wait for signs of an older one.
     pub is_new_cluster: bool,
-    /// Whether the binary is an earlier release, which may lack `--exit-with-stdin`.
-    pub is_old_release: bool,
 }
 
 impl Machine {
@@ -54,11 +52,8 @@ impl Machine {
     /// Starts the node. `program` is the oarlock binary, or a wrapper that execs it.
     pub fn start(&mut self, mut program: Command, options: StartOptions<'_>) -> io::Result<()> {
         program.arg("serve").arg("--config").arg(self.config());
-        if !options.is_old_release {
-            // The node exits when the pipe to its standard input closes, so it cannot outlive the
-            // test.
-            program.arg("--exit-with-stdin");
-        }
+        // The node exits when the pipe to its standard input closes, so it cannot outlive the test.
+        program.arg("--exit-with-stdin");
         if options.is_new_cluster {
             program.arg("--new-cluster");
         }

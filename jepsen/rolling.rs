@@ -46,23 +46,19 @@ impl RollingArgs {
     pub(crate) async fn measure(&self) -> Result<String, String> {
         let binary = self.common.program()?;
         let first = ClusterConfig::of(self.from.as_ref().unwrap_or(&binary).clone());
-        let mut cluster =
-            Cluster::start(ClusterConfig { is_old: self.from.is_some(), ..first }).await?;
+        let mut cluster = Cluster::start(first).await?;
         let holders = LeaseHolders::start(&cluster.endpoints()).await?;
         let load = ClosedLoopClients::start(&cluster.endpoints(), self.clients);
         let mut windows = Vec::new();
         if let Some(old) = &self.from {
             // Upgrade one node and downgrade it again, which is possible while the others are still
             // old.
-            for (program, is_old) in [(&binary, false), (old, true)] {
-                cluster.replace_program(program, is_old)?;
+            for (program, name) in [(&binary, "new"), (old, "old")] {
+                cluster.replace_program(program);
                 windows.push(restart(&mut cluster, 0).await?);
-                print_progress(&format!(
-                    "node 1 runs the {} program",
-                    if is_old { "old" } else { "new" }
-                ));
+                print_progress(&format!("node 1 runs the {name} program"));
             }
-            cluster.replace_program(&binary, false)?;
+            cluster.replace_program(&binary);
         }
         let mut upgraded = BTreeSet::new();
         for number in 1..=self.restarts {

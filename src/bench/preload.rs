@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use oarlock_client::{Client, ClientError};
+use oarlock_client::{Client, ClientError, ListOptions};
 use tokio::task::JoinSet;
 
 use crate::clients::LOCKS_PER_REQUEST;
@@ -187,8 +187,10 @@ pub(crate) async fn sweep(client: &Client, prefix: &str) -> Result<(), String> {
     let started_at = Instant::now();
     loop {
         // Released locks disappear from the list, so each round reads the first page again.
-        let page =
-            client.list(prefix, 1_000, None).await.map_err(|error| sweep_error(prefix, &error))?;
+        let page = client
+            .list(prefix, ListOptions { limit: Some(1_000), ..ListOptions::default() })
+            .await
+            .map_err(|error| sweep_error(prefix, &error))?;
         let Some(first_lock) = page.locks.first() else { return Ok(()) };
         if started_at.elapsed() > SWEEP_DEADLINE {
             return Err(format!("{} still exists after the cleanup", first_lock.lock));

@@ -59,13 +59,6 @@ impl Client {
     /// about two rows.
     pub async fn backup_observed(
         &self,
-        observe: impl FnMut(&str, u64) + Send,
-    ) -> Result<Backup, ClientError> {
-        self.bound().start_backup(observe).await
-    }
-
-    async fn start_backup(
-        &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
         self.nodes.reload_identity().await;
@@ -155,7 +148,6 @@ impl Client {
         while progressed_at.elapsed() < CLIENT_BACKUP_STALL_MAX {
             sleep(PROGRESS_INTERVAL).await;
 
-            // Older releases do not report progress.
             let query = self.backup_progress(node);
             let Ok(Ok(progress)) = timeout(PROGRESS_INTERVAL, query).await else { continue };
             observe(self.nodes.address(node), progress.rows_left);

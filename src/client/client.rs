@@ -15,20 +15,17 @@
 //!  host        clocks, randomness and the resolver
 //! ```
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_core::timing::HEDGE_DELAY;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::clock::{ms, since_boot};
 use crate::config::options::Options;
-use crate::transport::binding::ClusterBinding;
 use crate::transport::copies::CopyTracker;
 use crate::transport::hedge::{AttemptLog, RESEND_INTERVAL, deadline_after};
 use crate::transport::nodes::Nodes;
@@ -52,19 +49,12 @@ pub struct Client {
     pub(crate) resend_interval: Duration,
     /// Number of releases and cancellations in progress; see [`Client::given_back`].
     pub(crate) pending_cleanups: Arc<watch::Sender<usize>>,
-    /// Whether a request that is rejected with `not-upgraded` is retried until its deadline.
-    pub(crate) waits_for_upgrade: bool,
-    /// The feature level that the requests of this clone need. A rejection by a cluster below it
-    /// may be due to its age; see [`Client::requiring_level`].
-    pub(crate) required_level: u16,
     /// The budget of wait connections, which all clients of the process share.
     pub(crate) wait_queue: Arc<WaitQueue>,
     /// Set by a test cluster, so that guards notice a force release before their next renewal.
     pub(crate) revocations: Option<watch::Receiver<Revocations>>,
     /// Tracks the writes of this clone; see [`Client::tracking_copies`].
     pub(crate) copies: CopyTracker,
-    /// Set if this clone stays with one cluster; see [`Client::bound_to_cluster`].
-    pub(crate) binding: Option<Arc<ClusterBinding>>,
     /// The end of all requests of this clone; see [`Client::for_acquire`].
     pub(crate) acquire_deadline: Option<Instant>,
 }
@@ -83,70 +73,46 @@ impl Client {
             renewal_hedge_ms: Arc::new(AtomicU64::new(ms(HEDGE_DELAY))),
             resend_interval: RESEND_INTERVAL,
             pending_cleanups: Arc::default(),
-            waits_for_upgrade: true,
-            required_level: LEVEL_OF_HOLDER_RULES,
             wait_queue: WaitQueue::of_process(),
             revocations: None,
             copies: CopyTracker::default(),
-            binding: None,
             acquire_deadline: None,
         }
     }
 
     /// Returns the ID of the cluster that the client uses: the one that it reached first, or the
-    /// one in [`Identity::with_cluster`]. `oarlock dev` and nodes before release 0.6.0 send none.
+    /// one in [`Identity::with_cluster`]. `oarlock dev` sends none.
     ///
-    /// No other cluster executes the client's requests, unless it was restored from this one. If
-    /// another cluster responds at all endpoints for a call's whole timeout, that call fails (see
-    /// [`ClientError::is_cluster_replaced`]), and all locks, waits and watches end. Later calls use
-    /// the new cluster, unless it rejects the ID that the identity names.
+    /// No other cluster executes the client's requests, unless it was restored from this one. The
+    /// response of another cluster is a failed attempt. A call that reaches its deadline that way
+    /// names both clusters (see [`ClientError::is_cluster_replaced`]). If the caller drops the call
+    /// earlier, a `tracing` warning does.
     ///
     /// [`Identity::with_cluster`]: crate::Identity::with_cluster
     /// [`ClientError::is_cluster_replaced`]: crate::ClientError::is_cluster_replaced
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.binding().id()
-    }
-
-    /// Returns a clone that never changes its cluster. Once the client has done so, every request
-    /// of the clone fails.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn bound_to_cluster(&self) -> Self {
-        Self { binding: Some(self.binding()), ..self.clone() }
-    }
-
-    /// Like [`Client::bound_to_cluster`], but clones only if necessary. Each call starts with this,
-    /// so that all its attempts go to one cluster.
-    pub(crate) fn bound(&self) -> Cow<'_, Self> {
-        match self.binding {
-            Some(_) => Cow::Borrowed(self),
-            None => Cow::Owned(self.bound_to_cluster()),
-        }
-    }
-
-    pub(crate) fn binding(&self) -> Arc<ClusterBinding> {
-        self.binding.clone().unwrap_or_else(|| self.nodes.binding())
+        self.nodes.binding.id()
     }
 
     /// Creates the log for the attempts of one request.
     pub(crate) fn attempt_log(&self) -> AttemptLog {
-        AttemptLog::new(self.binding(), self.copies.clone())
+        AttemptLog::new(self.copies.clone())
     }
 
     /// Returns a clone for all requests of one acquire, including further attempts and a first
-    /// renewal. They go to one cluster, and end one timeout after `wait_until`, which is the end of
-    /// the wait as time since boot.
+    /// renewal. They end one timeout after `wait_until`, which is the end of the wait as time
+    /// since boot.
     #[doc(hidden)]
     #[must_use]
     pub fn for_acquire(&self, wait_until: Duration) -> Self {
         let wait = wait_until.saturating_sub(since_boot());
         let deadline = deadline_after(wait.saturating_add(self.options.deadline));
-        Self { acquire_deadline: Some(deadline), ..self.bound_to_cluster() }
+        Self { acquire_deadline: Some(deadline), ..self.clone() }
     }
 
     /// Returns a clone for the work that continues after an acquire, such as renewals or a cleanup.
     pub(crate) fn after_acquire(&self) -> Self {
-        Self { acquire_deadline: None, ..self.bound_to_cluster() }
+        Self { acquire_deadline: None, ..self.clone() }
     }
 
     /// Returns the deadline of a request that starts now, and may wait for a lock for `wait`.
@@ -155,23 +121,11 @@ impl Client {
         self.acquire_deadline.map_or(deadline, |acquire_deadline| acquire_deadline.min(deadline))
     }
 
-    /// Returns a clone that reports `not-upgraded` immediately, as [`ClientError::Refused`]. By
-    /// default, such a request is retried until its deadline. Use the clone for a request that has
-    /// a fallback for older clusters. The clone still retries if the node reports a feature level
-    /// that needs no fallback; see [`ClientError::may_be_unsupported`].
-    ///
-    /// [`ClientError::Refused`]: crate::ClientError::Refused
-    /// [`ClientError::may_be_unsupported`]: crate::ClientError::may_be_unsupported
-    #[must_use]
-    pub fn without_upgrade_wait(&self) -> Self {
-        Self { waits_for_upgrade: false, ..self.clone() }
-    }
-
     /// Returns a clone for one acquire, on which [`Client::has_unresolved_copy`] reports.
     #[doc(hidden)]
     #[must_use]
     pub fn tracking_copies(&self) -> Self {
-        Self { copies: CopyTracker::enabled(), ..self.bound_to_cluster() }
+        Self { copies: CopyTracker::enabled(), ..self.clone() }
     }
 
     /// Whether the acquire of this clone was queued, or has a copy without a definite response.
@@ -187,19 +141,16 @@ impl Client {
         self.nodes.quorum_hint.text()
     }
 
-    /// Whether a node has reported since then that it has no leader with a quorum.
+    /// Names both clusters and the remedy, if only another cluster has responded lately.
+    #[doc(hidden)]
+    pub fn foreign_cluster_hint(&self) -> Option<String> {
+        self.nodes.binding.foreign_hint()
+    }
+
+    /// Whether a node has reported that it has no leader with a quorum, since one last served a request.
     #[doc(hidden)]
     pub fn has_no_leader(&self) -> bool {
         self.nodes.quorum_hint.is_confirmed()
-    }
-
-    /// Returns a client for a request that needs this feature level. The default is level 7, which
-    /// suffices for most requests, so most calls need no clone.
-    pub(crate) fn requiring_level(&self, required_level: u16) -> Cow<'_, Self> {
-        if required_level == self.required_level {
-            return Cow::Borrowed(self);
-        }
-        Cow::Owned(Self { required_level, ..self.clone() })
     }
 
     /// Returns the last JWT that the cluster has accepted from this client. A child process can

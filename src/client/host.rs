@@ -51,8 +51,6 @@ pub struct DnsCache(pub(crate) Mutex<BTreeMap<String, watch::Sender<CacheEntry>>
 pub(crate) struct CacheEntry {
     /// The result of the last lookup to which a name server has responded. The ports are 0.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// When the last lookup has finished, as time since boot. `None` if it has failed.
-    pub(crate) confirmed_at: Option<Duration>,
     /// The reason of the last failed lookup.
     pub(crate) error: Option<String>,
     pub(crate) is_lookup_running: bool,

@@ -25,12 +25,13 @@ mod transport;
 pub mod wire;
 
 pub use acquire::cluster_wait::Queued;
+pub use api::locks::{ListOptions, OverviewOptions};
 pub use api::watch::{Change, Watch};
 pub use auth::identity::Identity;
 pub use client::Client;
 pub use clock::{since_boot, sleep_until};
 pub use config::options::Options;
-pub use error::{AcquireError, BadIdentity, ClientError, IdTokenError};
+pub use error::{BadIdentity, ClientError, IdTokenError};
 pub use lease_deadline::Trust;
 pub use lock::builder::LockBuilder;
 pub use lock::election::{Leadership, Observer};
@@ -38,7 +39,7 @@ pub use lock::guard::{LockGuard, Renewals, Requests, UntilLost};
 pub use lock::keep_alive::Loss;
 pub use lock::name_escaping::lock_name;
 pub use lock::named_holder::{Enqueued, HolderClient};
-pub use lock::once::{is_tick_taken, shortest_hold, tick_of_now};
+pub use lock::once::{is_tick_taken, tick_of_now};
 pub use net::endpoint::Endpoint;
 pub use net::tls::Certified;
 #[doc(hidden)]

@@ -9,6 +9,7 @@ pub use crate::wire::{Cause, Why};
 /// One event of `GET /v1/watch`. No event carries a lease id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct WatchEvent {
     /// `granted`, `queued`, `left-queue`, `released`, `expired`, `forced`, `abandoned`,
     /// `handed-over`, `overwritten`, `session-closed`, `session-expired`, `reopened` or
@@ -50,6 +51,7 @@ pub struct WatchEvent {
 /// stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Gap {
     /// The first revision that is still kept.
     pub oldest_revision: u64,
@@ -58,6 +60,7 @@ pub struct Gap {
 /// First event of a watch whose caller may see only some of the locks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Only {
     /// The visible name prefixes.
     pub only: Vec<String>,
@@ -66,6 +69,7 @@ pub struct Only {
 /// The last event of a stream that this node ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct End {
     /// Human-readable reason.
     pub why: String,
@@ -74,6 +78,7 @@ pub struct End {
 /// A queue position. Sent when it changes, at most once a second.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Place {
     /// The lock whose queue this is.
     pub lock: String,
@@ -89,6 +94,7 @@ pub struct Place {
 /// holds the lock for as long as the connection stays open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Held {
     /// The lease, as in the response to an acquire.
     #[serde(flatten)]
@@ -100,6 +106,7 @@ pub struct Held {
 /// The last event of a hold whose lease has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Lost {
     /// The name of the lock.
     pub lock: String,

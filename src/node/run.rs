@@ -6,17 +6,21 @@
 //! load balancer retries it at another node. A restarted node that serves clients with only one
 //! address therefore listens only when it is ready.
 //!
-//! At its first start, a node listens at once, and tells its clients what it is waiting for.
+//! At its first start, a node listens at once, and tells its clients what it is waiting for. So does
+//! a node with data of an old release, until the cluster has raised it to the minimum feature level.
+//! The service and the protocols therefore never see the state of a lower level.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::FutureExt as _;
+use futures_util::future::{self, BoxFuture, OptionFuture};
+use oarlock_core::feature_level::UPGRADE_PATHS;
+use oarlock_core::machine::Machine;
 use oarlock_core::timing::is_shorter;
 use oarlock_protocols::net::listener::Acceptor;
 use oarlock_protocols::net::starting::{self, RespondFn};
 use oarlock_protocols::{http, redis};
-use oarlock_service::Service;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::NodeError;
@@ -33,7 +37,7 @@ const HAPROXY_DOWN_MAX: Duration = Duration::from_secs(3);
 const LISTEN_DEADLINE: Duration = Duration::from_secs(4);
 const _: () = assert!(is_shorter(HAPROXY_DOWN_MAX, LISTEN_DEADLINE));
 
-/// Interval between two readiness checks of a node that does not listen yet.
+/// Interval between two checks of a node that does not serve yet.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Receives the started node, and a token that is cancelled once the node serves clients.
@@ -51,7 +55,7 @@ pub fn run_on_host(
 
 /// Starts a node, and serves clients until it stops. `on_start` runs once the node has started.
 /// After a restart, the client sockets may listen only when the node is ready; see
-/// `spawn_listening`.
+/// [`Listening::start`].
 async fn start_and_serve(
     params: StartParams,
     first_start: FirstStart,
@@ -66,30 +70,32 @@ async fn start_and_serve(
     let serving = CancellationToken::new();
 
     let notice = (!is_restart(&params)).then(|| StartingNotice {
-        reason: first_start.wait_reason(&*host),
+        reason: first_start.wait_reason(&*host).into(),
         started: started.clone(),
     });
-    let listening = spawn_listening(&params, notice.as_ref(), &ready)?;
-    let admin = host.admin_listener().map(|listener| match &notice {
-        Some(notice) => notice.spawn(listener, http::respond_while_starting),
-        None => Box::pin(std::future::ready(Ok(listener))),
-    });
+    let mut listening = Listening::start(&params, notice.is_none(), &ready)?;
+    if let Some(notice) = notice {
+        listening = listening.behind(&notice);
+    }
 
     let start_result = Node::start(params, first_start).await;
     started.cancel();
     let Some(mut node) = start_result? else {
         // The node was stopped, possibly because its sockets could not listen.
-        return listening.await.map(drop);
+        return listening.clients.await.map(drop);
     };
-    let admin = OptionFuture::from(admin).await.transpose()?;
+    if node.has_old_data {
+        listening = listening.behind(&upgrade_notice(&mut node, &stop));
+    }
     let NodeParts { service, replicator, .. } = node.parts.clone();
-    node.tasks.spawn(signal_when_ready(Arc::clone(&service), ready));
+    let polled_service = Arc::clone(&service);
+    node.tasks.spawn(signal_when(move || polled_service.readiness().is_ok(), ready));
     on_start(&mut node, serving.clone());
 
     // A failure to listen stops the node, and is returned after the shutdown.
     let mut listen_result = Ok(());
     let listeners = async {
-        match listening.await {
+        match listening.clients.await {
             Ok(listeners) => {
                 tracing::info!(api = %config.api_address, peers = %config.peer_address, "serving");
                 serving.cancel();
@@ -109,23 +115,44 @@ async fn start_and_serve(
         traces: &traces,
         wall_clock: host.wall_clock(),
     };
-    node.serve(Box::pin(serve_clients(listeners, admin, &config, backend, &stop))).await?;
+    let clients = async {
+        let admin = OptionFuture::from(listening.admin).await.and_then(Result::ok);
+        serve_clients(listeners, admin, &config, backend, &stop).await;
+    };
+    node.serve(Box::pin(clients)).await?;
     listen_result
 }
 
-/// The response of a node at its first start, until it has started.
+/// The response of a node to all clients, until `started` is cancelled.
+#[derive(Clone)]
 struct StartingNotice {
-    reason: &'static str,
+    reason: Arc<str>,
     started: CancellationToken,
 }
 
 impl StartingNotice {
     /// Responds on a listener, and returns it when the node has started.
-    fn spawn(&self, listener: Box<dyn Acceptor>, respond: RespondFn) -> Task<Box<dyn Acceptor>> {
-        let started = Box::pin(self.started.clone().cancelled_owned());
-        let responding = starting::respond_until(listener, respond, self.reason, started);
-        spawn(async move { Ok(responding.await) })
+    async fn serve(self, listener: Box<dyn Acceptor>, respond: RespondFn) -> Box<dyn Acceptor> {
+        let started = Box::pin(self.started.cancelled_owned());
+        starting::respond_until(listener, respond, self.reason, started).await
     }
+}
+
+/// Returns the notice of a node with old data, which ends when it has applied an entry of the minimum
+/// feature level. That is the first entry of the next leader.
+fn upgrade_notice(node: &mut Node, stop: &CancellationToken) -> StartingNotice {
+    let level_min = node.parts.peers.local.levels.min();
+    let reason = format!(
+        "this node's data is below feature level {level_min}, and is upgraded as soon as a quorum \
+         of nodes supports that level; {UPGRADE_PATHS}"
+    );
+    tracing::warn!("not serving yet: {reason}");
+
+    let upgraded = stop.child_token();
+    let machine = node.parts.machine.clone();
+    let is_upgraded = move || machine.with(Machine::level) >= level_min;
+    node.tasks.spawn(signal_when(is_upgraded, upgraded.clone()));
+    StartingNotice { reason: reason.into(), started: upgraded }
 }
 
 /// The result of work that proceeds while the node starts, also if nobody awaits it yet.
@@ -138,31 +165,52 @@ fn spawn<T: Send + 'static>(
     Box::pin(async move { task.await.map_err(|error| NodeError::Failed(error.to_string()))? })
 }
 
-/// Listens now or when the node is `ready`. `notice` is `None` after a restart.
-fn spawn_listening(
-    params: &StartParams,
-    notice: Option<&StartingNotice>,
-    ready: &CancellationToken,
-) -> Result<Task<ClientListeners>, NodeError> {
-    let StartParams { config, host, stop, .. } = params;
-    let needs_load_balancer = !config.redis_address.is_empty() || !config.surfaces.is_empty();
-    if needs_load_balancer && notice.is_none() {
-        let host = Arc::clone(host);
-        let listen = move || host.listen_to_clients();
-        return Ok(spawn(listen_when(listen, ready.clone(), stop.clone())));
+/// The listeners of a node, which become available to its protocols when these tasks complete.
+struct Listening {
+    clients: Task<ClientListeners>,
+    admin: Option<Task<Box<dyn Acceptor>>>,
+}
+
+impl Listening {
+    /// Listens to clients now, or when the node is `ready`.
+    fn start(
+        params: &StartParams,
+        is_restart: bool,
+        ready: &CancellationToken,
+    ) -> Result<Self, NodeError> {
+        let StartParams { config, host, stop, .. } = params;
+        let needs_load_balancer = !config.redis_address.is_empty() || !config.surfaces.is_empty();
+        let clients = if needs_load_balancer && is_restart {
+            let host = Arc::clone(host);
+            spawn(listen_when(move || host.listen_to_clients(), ready.clone(), stop.clone()))
+        } else {
+            // A wrong address must fail a first start before the node bootstraps or joins a cluster.
+            let listeners = host.listen_to_clients()?;
+            ready.cancel();
+            future::ok(listeners).boxed()
+        };
+        let admin = host.admin_listener().map(|listener| future::ok(listener).boxed());
+        Ok(Self { clients, admin })
     }
 
-    // A wrong address must fail a first start before the node bootstraps or joins a cluster.
-    let listeners = host.listen_to_clients()?;
-    ready.cancel();
-    let Some(notice) = notice else { return Ok(Box::pin(std::future::ready(Ok(listeners)))) };
+    /// Responds with the notice on all listeners, and makes them available only after its end.
+    fn behind(self, notice: &StartingNotice) -> Self {
+        let admin = self.admin.map(|listener| {
+            let notice = notice.clone();
+            spawn(async { Ok(notice.serve(listener.await?, http::respond_while_starting).await) })
+        });
 
-    let api = notice.spawn(listeners.api, http::respond_while_starting);
-    let redis = listeners.redis.map(|redis| notice.spawn(redis, redis::respond_while_starting));
-    Ok(Box::pin(async move {
-        let redis = OptionFuture::from(redis).await.transpose()?;
-        Ok(ClientListeners { api: api.await?, redis })
-    }))
+        let notice = notice.clone();
+        let clients = spawn(async {
+            let ClientListeners { api, redis } = self.clients.await?;
+            let redis =
+                redis.map(|redis| notice.clone().serve(redis, redis::respond_while_starting));
+            let api = notice.serve(api, http::respond_while_starting);
+            let (api, redis) = tokio::join!(api, OptionFuture::from(redis));
+            Ok(ClientListeners { api, redis })
+        });
+        Self { clients, admin }
+    }
 }
 
 /// Listens when `ready` is cancelled, or after [`LISTEN_DEADLINE`]. A failure cancels `stop`.
@@ -184,21 +232,18 @@ fn is_restart(params: &StartParams) -> bool {
     matches!(store::identity(&params.config, &*root), Ok(Some(_)))
 }
 
-async fn signal_when_ready(service: Arc<Service>, ready: CancellationToken) {
-    let polling = async {
-        while service.readiness().is_err() {
-            tokio::time::sleep(READY_POLL_INTERVAL).await;
-        }
-    };
-    ready.run_until_cancelled(polling).await;
-    ready.cancel();
+/// Cancels `signal` as soon as the condition holds.
+async fn signal_when(condition: impl Fn() -> bool, signal: CancellationToken) {
+    while !signal.is_cancelled() && !condition() {
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
+    }
+    signal.cancel();
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
 
-    use futures_util::FutureExt as _;
     use tokio::time::Instant;
 
     use super::*;

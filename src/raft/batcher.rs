@@ -388,11 +388,13 @@ impl Batcher {
     /// This does not raise the level of the log. Until an entry of the higher level is written, a
     /// member may still restart with an older release.
     pub(crate) fn writes_level(&self, level: u16) -> bool {
-        let common_level = (self.common_level)();
-        let pending = lock(&self.pending);
+        if (self.common_level)() >= level {
+            return true;
+        }
 
         // A raise that no entry has recorded yet is valid only during its leadership.
-        common_level >= level || (pending.is_open && pending.level >= level)
+        let pending = lock(&self.pending);
+        pending.is_open && pending.level >= level
     }
 
     /// Returns whether the command can wait for others without delaying a grant or shortening a

@@ -77,7 +77,6 @@ use self::staleness::StalenessTracker;
 pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
 use crate::clock::{self, LeaseClock};
-use crate::transport::feature_levels::LEVEL_OF_INCUMBENTS;
 use crate::transport::hung_disk::HungDiskDetector;
 use crate::transport::{Beacon, Peers};
 
@@ -724,12 +723,9 @@ impl Replicator for RaftReplicator {
 
     fn alarms(&self) -> Vec<Alarm> {
         let mut alarms: Vec<Alarm> = self.growth_alarms().collect();
-
-        // Older members cannot decode `CommitStalled`, so they get `LogBehind` instead.
-        let is_stalled = self.is_commit_stalled();
-        if is_stalled && self.peers.local.levels.in_use() >= LEVEL_OF_INCUMBENTS {
+        if self.is_commit_stalled() {
             alarms.push(Alarm::CommitStalled);
-        } else if is_stalled || self.batcher.is_full() {
+        } else if self.batcher.is_full() {
             alarms.push(Alarm::LogBehind);
         }
         alarms

@@ -131,6 +131,8 @@ pub struct Service {
     options: Options,
     node_id: NodeId,
     cluster_id: String,
+    /// The result of [`Self::ancestor_list`], which never changes once it is known.
+    ancestor_list: OnceLock<String>,
     leadership: watch::Receiver<Leadership>,
     ids: SharedIds,
     access: Arc<Access>,
@@ -188,6 +190,7 @@ impl Service {
             leader,
             node_id: status.node_id,
             cluster_id: format!("{:032x}", status.cluster_id.unwrap_or_default()),
+            ancestor_list: OnceLock::new(),
             leadership: replicator.leadership(),
             queue_positions: QueuePositions::new(Arc::clone(&replicator)),
             observer,

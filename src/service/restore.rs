@@ -1,6 +1,7 @@
 //! Adjusts the system records of a restored state. Credentials and scheduled freezes are carried
 //! over to the new cluster; the records of the old members are not.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use oarlock_core::ids::{RecordKey, RecordValue};
@@ -102,6 +103,14 @@ pub fn replaced_clusters(machine: &Machine) -> BTreeSet<u128> {
         .collect()
 }
 
+/// Returns the hexadecimal ids of the last `count_max` replaced clusters, the latest first.
+pub(crate) fn latest_replaced_clusters(machine: &Machine, count_max: usize) -> Vec<&str> {
+    let mut records: Vec<_> = machine.cluster_records(REPLACED).collect();
+    records.sort_by_key(|(_, record)| Reverse(record.revision));
+    records.truncate(count_max);
+    records.into_iter().filter_map(|(key, _)| key.as_str().strip_prefix(REPLACED)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use oarlock_core::command::{Command, Entry, LEVEL, Operation, RecordPrecondition};
@@ -167,6 +176,7 @@ mod tests {
         machine.restored(Token(0)).expect("there are tokens");
         record_replaced_cluster(&mut machine, u128::MAX);
         assert_eq!(replaced_clusters(&machine), [7, u128::MAX].into());
+        assert_eq!(latest_replaced_clusters(&machine, 1), ["f".repeat(32)]);
         machine.check().expect("every invariant holds");
         forget_replaced_clusters(&mut machine);
         assert_eq!(replaced_clusters(&machine), [].into());

@@ -98,7 +98,7 @@ impl SingleNode {
         self.started_wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    /// Writes entries at an older feature level, as a cluster with an older member does.
+    /// Writes entries at an older feature level, as an old release did.
     pub fn pin_level(&self, level: u16) {
         self.level.store(level, Ordering::Relaxed);
     }

@@ -1,8 +1,9 @@
 //! The payload of a log entry, and its encoding in the log and between nodes.
 //!
 //! An entry goes into the log of every node and to every follower. To encode it only once, a proposal
-//! keeps its bytes. Since feature level 7, those are in the compact form, which starts with its length,
-//! so that a follower can keep the bytes that it has received.
+//! keeps its bytes. Those are in the compact form, which starts with its length, so that a follower can
+//! keep the bytes that it has received. The plain form occurs in logs up to feature level 7. A leader
+//! replicates such entries unchanged.
 //!
 //! The compact form also has repeated metadata only once, in the commands of authenticated clients.
 //! Each acquire of a workload has the subject and run of its JWT as metadata, which would otherwise
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use oarlock_core::command::{Entry, LEVEL_OF_COMPACT_ENTRIES};
+use oarlock_core::command::Entry;
 use oarlock_core::ids::Metadata;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -43,12 +44,8 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Wraps an entry, and chooses its encoding.
+    /// Wraps an entry, and encodes it.
     pub fn new(mut entry: Entry) -> Self {
-        if entry.level < LEVEL_OF_COMPACT_ENTRIES {
-            return Self { entry: Arc::new(entry), compact: None };
-        }
-
         let repetitions = remove_repeated_metadata(&mut entry);
         let mut compact = Vec::with_capacity(entry.commands.len() * USUAL_COMMAND_BYTES);
         codec::encode_into(&(&repetitions, &entry), &mut compact);
@@ -216,7 +213,7 @@ mod tests {
         for number in 0..4_usize.pow(5) {
             let digit = |place: usize| ['.', '-', 'a', 'b'][(number >> (2 * place)) % 4];
             let pattern: String = (0..5).map(digit).collect();
-            let expected = entry(LEVEL_OF_COMPACT_ENTRIES, &pattern);
+            let expected = entry(7, &pattern);
             let proposal = Proposal::new(expected.clone());
             assert_eq!(proposal.entry(), &expected, "{pattern}");
             // Other fields follow the proposal in a message.
@@ -227,14 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_is_plain_below_level_7() {
-        let plain = entry(6, "aaa");
-        assert_eq!(codec::encode(&Proposal::new(plain.clone())), codec::encode(&plain));
-    }
-
-    /// Release 0.3.0 writes such entries if no metadata is repeated.
-    #[test]
-    fn plain_entry_of_level_7_keeps_its_bytes() {
+    fn plain_entry_keeps_its_bytes() {
         let plain = codec::encode(&entry(7, "ab--.."));
         let proposal: Proposal = codec::decode(&plain).expect("the bytes decode");
         assert_eq!(proposal.entry(), &entry(7, "ab--.."));

@@ -30,6 +30,7 @@ use openraft::EntryPayload;
 
 use crate::disk::SimDisk;
 use crate::fault_coverage::{FaultId, HEALING};
+use crate::faults::upgrades::PINNED_LEVEL;
 use crate::net::{API_PORT, PEER_PORT, REDIS_PORT};
 use crate::node::{Common, StartConfig};
 use crate::random::Random;
@@ -226,6 +227,7 @@ impl Host for SimHost {
         local: Arc<LocalNode>,
         handlers: Arc<Handlers>,
     ) -> BoxFuture<'static, ()> {
+        local.levels.pretend_min(PINNED_LEVEL.into());
         if let Some(level) = lock(&self.common.builds).get(&self.start.node_id) {
             local.levels.pretend(*level);
         }

@@ -170,8 +170,8 @@ impl Oracle {
             self.counts.entries += 1;
             self.counts.events += events.len() as u64;
             let (at_ms, stable_ms, calm_since) = (self.now.ms(), self.stable_ms, self.calm_since);
-            let (level, commands) = (log_entry.level, &log_entry.commands[..]);
-            let entry = Entry { level, at_ms, stable_ms, calm_since, events, commands, outcomes };
+            let commands = &log_entry.commands[..];
+            let entry = Entry { at_ms, stable_ms, calm_since, events, commands, outcomes };
             self.check_log(index, &entry);
             self.counts.grants += entry.grants().count() as u64;
             self.counts.expiries += entry.expiries().count() as u64;

@@ -9,7 +9,6 @@
 //! evasion. Changing `BANS` in `layers.rs` is an architecture decision, so give the reason in
 //! `docs/internals`.
 
-mod citations;
 mod commands;
 mod files;
 mod imports;

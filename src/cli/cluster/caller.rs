@@ -84,8 +84,8 @@ pub(crate) async fn resolve_owner(client: &Client, owner: &mut String) {
 
     // Any name keeps the owner stable, so the local user stands in for an unknown credential.
     let name = match timeout(WHOAMI_TIMEOUT, client.whoami()).await {
-        Ok(Ok(Some(credential_name))) => credential_name,
-        Ok(Ok(None) | Err(_)) | Err(_) => user(),
+        Ok(Ok(caller)) => caller.name.unwrap_or_else(user),
+        Ok(Err(_)) | Err(_) => user(),
     };
     let resolved = process_owner(&name);
     if Owner::new(&resolved).is_ok() {

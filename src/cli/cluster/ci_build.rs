@@ -14,7 +14,7 @@ use crate::cli::output::owners::BUILD_KEY;
 use crate::cli::{CliError, note};
 
 /// The metadata key under which `--ci` stores the pipeline.
-pub(super) const PIPELINE_KEY: &str = "pipeline";
+const PIPELINE_KEY: &str = "pipeline";
 
 /// With `--ci`, fills in the options that the user omitted from a request for the locks `names`.
 pub(crate) fn complete(
@@ -28,9 +28,8 @@ pub(crate) fn complete(
         return Ok(());
     }
 
-    // `--ci` records the build number and the pipeline in these entries. Earlier releases and
-    // `legacy_builds` read them to find newer builds. With `--build`, the user controls the order,
-    // and may set them.
+    // `--ci` records the build number and the pipeline in these entries. With `--build`, the user
+    // controls the order, and may set them.
     let reserved_entry = metadata.iter().find(|(key, _)| key == BUILD_KEY || key == PIPELINE_KEY);
     if options.build.is_none()
         && let Some((key, _)) = reserved_entry
@@ -61,7 +60,7 @@ pub(crate) fn complete(
     add_default(metadata, "reason", build.reason);
     add_default(metadata, BUILD_KEY, Some(build.number.to_string()));
     if let Ok(pipeline) = &build.pipeline {
-        add_default(metadata, PIPELINE_KEY, Some(pipeline.in_metadata.clone()));
+        add_default(metadata, PIPELINE_KEY, Some(pipeline.clone()));
     }
 
     // The server accepts a build number only for one exclusive lock. It rejects the number in a
@@ -71,7 +70,7 @@ pub(crate) fn complete(
     let unordered_reason = match build.pipeline {
         Ok(pipeline) if is_one_exclusive_lock => {
             options.build = Some(build.number);
-            options.pipeline = Some(pipeline.in_request);
+            options.pipeline = Some(pipeline);
             return Ok(());
         }
         Ok(_) => "only requests for a single exclusive lock are ordered".to_owned(),

@@ -22,8 +22,6 @@ const LINKS: [&str; 5] =
 const TITLE_CHARS_MAX: usize = 120;
 /// Number of hexadecimal digits of the hash in a shortened pipeline name.
 const HASH_DIGITS: usize = 32;
-/// Maximum length of the pipeline name that release 0.3.0 stores in the metadata.
-const METADATA_NAME_CHARS_MAX: usize = 400;
 /// JSON pointers to the commit or pull request title in a workflow's event payload.
 const EVENT_TITLES: [&str; 3] =
     ["/head_commit/message", "/pull_request/title", "/workflow_run/head_commit/message"];
@@ -181,21 +179,9 @@ const SYSTEMS: [CiSystem; 5] = [
 pub(crate) struct Build {
     pub(crate) number: u64,
     /// The error says why this run cannot be compared with others.
-    pub(crate) pipeline: Result<PipelineNames, String>,
+    pub(crate) pipeline: Result<String, String>,
     /// The commit title, or the commit id if there is no title.
     pub(crate) reason: Option<String>,
-}
-
-/// Identifies the runs among which a higher number means newer code, such as
-/// `acme/shop deploy main`. Locks store both names, so they must not change between releases.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct PipelineNames {
-    /// For the request field `pipeline`, by which the server orders builds at feature level 8.
-    pub(crate) in_request: String,
-    /// For the metadata, by which the CLI orders builds below feature level 8. It omits
-    /// [`CiSystem::namespace`], because it must equal the name that release 0.3.0 has stored.
-    /// Otherwise, an old build could deploy after an upgrade of the CLI.
-    pub(crate) in_metadata: String,
 }
 
 /// A CI job, described by a function that looks up environment variables.
@@ -265,8 +251,9 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
     }
 
     /// Identifies the runs whose build numbers can be compared with that of this run: those of the
-    /// same project, workflow and branch. Fails with the reason if there are no such runs.
-    fn pipeline(&self, system: &CiSystem) -> Result<PipelineNames, String> {
+    /// same project, workflow and branch, such as `acme/shop deploy main`. Locks store the name, so it
+    /// must not change between releases. Fails with the reason if there are no such runs.
+    fn pipeline(&self, system: &CiSystem) -> Result<String, String> {
         self.check_ordered(system)?;
 
         let mut parts = Vec::new();
@@ -294,10 +281,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
         }
 
         parts.extend(self.assignments(system.qualifiers));
-        let in_metadata = metadata_pipeline_name(&parts.join(" "));
-
         parts.extend(self.assignments(system.namespace));
-        Ok(PipelineNames { in_request: valid_pipeline_name(&parts.join(" ")), in_metadata })
+        Ok(valid_pipeline_name(&parts.join(" ")))
     }
 
     /// Returns `NAME=value` for each of the variables that is set.
@@ -390,15 +375,6 @@ fn valid_pipeline_name(name: &str) -> String {
     format!("{line}~{}", &sha256_hex(name)[..HASH_DIGITS])
 }
 
-/// Returns `name` as release 0.3.0 stores it in the metadata. That release had no usable form for a
-/// name that is too long or has multiple lines, so such a name gets a hash.
-fn metadata_pipeline_name(name: &str) -> String {
-    if name.contains(['\n', '\r']) || name.chars().count() > METADATA_NAME_CHARS_MAX {
-        return valid_pipeline_name(name);
-    }
-    first_line(name, usize::MAX).unwrap_or_default()
-}
-
 /// Returns `web.yml` for `acme/shop/.github/workflows/web.yml@refs/heads/main`.
 fn workflow_file(reference: &str) -> &str {
     let path = reference.split('@').next().unwrap_or_default();
@@ -418,8 +394,7 @@ fn first_line(text: &str, chars_max: usize) -> Option<String> {
     let line = text.split(['\n', '\r']).find(|line| !line.chars().all(is_blank))?;
     let words: Vec<&str> = line.split(is_blank).filter(|word| !word.is_empty()).collect();
 
-    // Other jobs print the reason, and an earlier release of the CLI does not escape these logging
-    // commands when it prints them.
+    // Scripts of other jobs print the reason, and may not escape these logging commands.
     let line = words.join(" ").replace("##vso[", "## vso[").replace("##[", "## [");
 
     if line.chars().count() <= chars_max {
@@ -452,7 +427,7 @@ mod tests {
         let Build { number, pipeline, reason } =
             job(variables).build().expect("the job has a build");
         let pipeline = match pipeline {
-            Ok(names) => names.in_request,
+            Ok(name) => name,
             Err(why) => format!("unordered: {why}"),
         };
         format!("{number}|{pipeline}|{}", reason.unwrap_or_default())
@@ -566,17 +541,8 @@ mod tests {
                 let found = job(&variables).build().expect("the job has a build");
                 found.pipeline.expect("the build has a pipeline")
             });
-            assert_ne!(first.in_request, second.in_request, "{variable}");
-            assert_eq!(first.in_metadata, second.in_metadata, "0.3.0 ignores {variable}");
+            assert_ne!(first, second, "{variable}");
         }
-    }
-
-    #[test]
-    fn pipeline_name_in_metadata_is_that_of_release_0_3_0() {
-        let longest = "本".repeat(METADATA_NAME_CHARS_MAX);
-        assert_eq!(metadata_pipeline_name(&longest), longest);
-        assert_eq!(metadata_pipeline_name("build  and\tdeploy"), "build and deploy");
-        assert_ne!(metadata_pipeline_name("a\nmain"), metadata_pipeline_name("a\nfix"));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use std::{fmt, io};
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use hyper::StatusCode;
-use oarlock_client::wire::{Cluster, Diagnostics, Problem, ProblemExtensions, Stoppage};
+use oarlock_client::wire::{Cluster, Problem, Stoppage};
 use oarlock_client::{ClientError, Identity, Options, dial};
 use oarlock_tls::cert_store::authority;
 use oarlock_tls::explain::explain;
@@ -83,9 +83,7 @@ const FIRST_STEPS: &str =
 impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Rejected(problem) => {
-                f.write_str(&rejection::describe(problem, &ProblemExtensions::default()))
-            }
+            Self::Rejected(problem) => f.write_str(&rejection::describe(problem)),
             Self::TlsRequired => f.write_str(TLS_ADVICE),
             Self::PlaintextOnly => f.write_str(PLAINTEXT_ADVICE),
             Self::Insecure(cause) => write!(f, "{cause}; {INSECURE_ADVICE}"),
@@ -168,18 +166,8 @@ pub(crate) fn describe_starting_nodes(failures: &[(&str, &ProbeError)]) -> Optio
     Some(descriptions.join("; "))
 }
 
-/// One response of `GET /v1/cluster`. All its parts are from the same node, also behind a load
-/// balancer.
-pub(crate) struct NodeStatus {
-    pub(crate) cluster: Cluster,
-    /// The members that the node cannot reach.
-    pub(crate) silent: Vec<u64>,
-    /// `None` if the node runs a release before 0.5.0.
-    pub(crate) diagnostics: Option<Diagnostics>,
-}
-
 /// Queries the cluster status from one node.
-pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<NodeStatus, ProbeError> {
+pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster, ProbeError> {
     // A DNS lookup can take much longer than `NODE_DEADLINE`, so it runs first. The connections
     // below reuse its result.
     let time_limit = globals.timeout().max(NODE_DEADLINE);
@@ -193,14 +181,14 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<NodeSta
         examine(globals, address).await
     };
     let response = tokio::select! {
-        response = client.cluster_with_details() => response,
+        response = client.cluster() => response,
         Some(error) = examination => return Err(error),
     };
 
     if let Some(reason) = response.as_ref().err().and_then(ClientError::starting_reason) {
         return Err(ProbeError::Starting(reason.to_owned()));
     }
-    let (cluster, silent, diagnostics) = response.map_err(|error| match error {
+    response.map_err(|error| match error {
         // These two rejections get their own advice: the node wants a token and none was sent, or
         // it wants TLS.
         ClientError::Refused(problem) if problem.status == 401 && globals.is_anonymous() => {
@@ -219,15 +207,15 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<NodeSta
         ClientError::Unreachable(message) | ClientError::Unknown(message) => {
             ProbeError::Unresponsive(message)
         }
-    })?;
-    Ok(NodeStatus { cluster, silent, diagnostics })
+        error => ProbeError::Unresponsive(error.to_string()),
+    })
 }
 
 /// Queries the cluster status from the given nodes concurrently.
 pub(crate) async fn query_all(
     globals: &GlobalArgs,
     addresses: Vec<String>,
-) -> Vec<(String, Result<NodeStatus, ProbeError>)> {
+) -> Vec<(String, Result<Cluster, ProbeError>)> {
     let requests = addresses.into_iter().map(|address| async {
         let response = query(globals, &address).await;
         (address, response)
@@ -259,13 +247,7 @@ pub(crate) async fn stoppages<'a>(
         return Err(NO_LEADER.to_owned());
     }
 
-    match response {
-        Ok(response) => Ok(response.stoppages),
-        Err(ClientError::Refused(problem)) if problem.status == 404 => {
-            Err(format!("{address} runs an older release that does not report alarms"))
-        }
-        Err(error) => Err(error.to_string()),
-    }
+    response.map(|response| response.stoppages).map_err(|error| error.to_string())
 }
 
 /// Whether the node that returned this status considers itself the leader.

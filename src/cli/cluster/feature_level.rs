@@ -6,7 +6,7 @@ use crate::cli::cluster::diagnosis::NODE_DEADLINE;
 use crate::cli::cluster::global_args::GlobalArgs;
 
 /// Queries the feature level from one node, preferably the leader: only the leader reports the pins
-/// of all members. Returns `None` on any error, for example from a node of an earlier release.
+/// of all members. Returns `None` on any error.
 pub(crate) async fn level_at(globals: &GlobalArgs, address: &str) -> Option<Level> {
     globals.client_at(address, NODE_DEADLINE).level().await.ok()
 }

@@ -2,7 +2,7 @@
 //!
 //! A command fills in the fields for which it has flags, and leaves the others at their defaults.
 //! Only this module knows the fields of the API, so a new acquire option needs one flag and one
-//! line in [`LockRequest::wire_options`]. `legacy` rewrites a request for an older cluster.
+//! line in [`LockRequest::wire_options`].
 
 use std::time::Duration;
 
@@ -148,7 +148,7 @@ impl LockRequest {
         claim
     }
 
-    /// The reason goes into the metadata, so that nodes of earlier releases also show it.
+    /// The reason goes into the metadata, where other clients see it.
     fn wire_metadata(&self) -> Metadata {
         let mut metadata = self.metadata.clone();
         if let Some(reason) = &self.options.reason {

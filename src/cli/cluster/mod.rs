@@ -6,8 +6,6 @@
 //! | `caller` | the default owner of a request |
 //! | `ci_env`, `ci_build` | the build number and link of a CI job, for `--ci` |
 //! | `lock_request` | the request of every command that acquires locks |
-//! | `legacy` | the fallback of that request below feature level 7 |
-//! | `legacy_builds` | the fallback of `--ci` below feature level 8 |
 //! | `nesting` | requests that an enclosing `oarlock run` blocks |
 //! | `named_holder` | the leases and lost locks of a named holder |
 //! | `waiting` | waiting in a lock's queue: progress display and cancellation |
@@ -20,8 +18,6 @@ mod ci_env;
 pub(super) mod diagnosis;
 pub(super) mod feature_level;
 pub(super) mod global_args;
-pub(super) mod legacy;
-pub(super) mod legacy_builds;
 pub(super) mod lock_request;
 pub(super) mod named_holder;
 pub(super) mod nesting;

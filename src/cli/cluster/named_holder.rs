@@ -112,12 +112,10 @@ async fn describe_earlier_loss(
     let cause = loss_cause(previous_grant)?;
 
     // The same name with another access token is another holder, so the lost grant must also be the
-    // latest in this holder's own history. Older nodes cannot filter by holder, and the name then
-    // has to suffice.
+    // latest in this holder's own history.
     let holder = client.holder(holder_name);
-    if let Ok(own_history) = holder.history(lock, before_token, HISTORY_MAX).await
-        && own_history.grants.first().is_none_or(|grant| grant.token != previous_grant.token)
-    {
+    let own_history = holder.history(lock, before_token, HISTORY_MAX).await.ok()?;
+    if own_history.grants.first().is_none_or(|grant| grant.token != previous_grant.token) {
         return None;
     }
 

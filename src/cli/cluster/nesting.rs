@@ -14,7 +14,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use oarlock_client::wire::{Cause, HOLDER_KEY, Lease, Metadata, Mode, Problem, TtlMs};
-use oarlock_client::{AcquireError, Client, ClientError};
+use oarlock_client::{Client, ClientError};
 use oarlock_core::limits::HOLDER_TTL_MS_DEFAULT;
 use oarlock_platform::platform;
 use rustix::process::{Pid, getpid};
@@ -79,7 +79,7 @@ fn held_as<'a>(owner: &'a str, metadata: &'a Metadata) -> &'a str {
 
 /// Rejects a request that an enclosing run blocks, unless waiting can succeed. Sends nothing if no
 /// enclosing run has one of its locks.
-pub(crate) async fn check(client: &Client, request: &LockRequest) -> Result<(), AcquireError> {
+pub(crate) async fn check(client: &Client, request: &LockRequest) -> Result<(), ClientError> {
     // A command can send its request more than once.
     static WARNING: Once = Once::new();
 
@@ -94,7 +94,7 @@ pub(crate) async fn check(client: &Client, request: &LockRequest) -> Result<(), 
 
     let mut problem = Problem::new("lock-held", "The lock is held", 409, grant.describe());
     problem.lock = Some(grant.lock);
-    Err(ClientError::Refused(Box::new(problem)).into())
+    Err(ClientError::Refused(Box::new(problem)))
 }
 
 /// Returns the outermost grant of an enclosing `oarlock run` that prevents a grant of `request`.
@@ -217,7 +217,7 @@ async fn has_obstacle(client: &Client, request: &LockRequest, lock: &str, kind: 
         ttl_ms: TtlMs::Ms(HOLDER_TTL_MS_DEFAULT),
         ..LockRequest::default()
     };
-    match client.without_upgrade_wait().dry_run(lock, join.to_dry_run()).await {
+    match client.dry_run(lock, join.to_dry_run()).await {
         Ok(result) => result.obstacles.iter().any(|obstacle| obstacle.kind == kind),
         // The real request reports the error.
         Err(_) => false,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use oarlock_client::stream::{Cause, Place};
 use oarlock_client::wire::{FailureRequest, Freeze, Lease, Leases, WorkResult};
-use oarlock_client::{AcquireError, Client, ClientError, HolderClient, Queued, Trust};
+use oarlock_client::{Client, ClientError, HolderClient, Queued, Trust};
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -42,7 +42,7 @@ const CLEAR: &str = "\r\x1b[2K";
 /// or a signal.
 pub(crate) enum WaitEnd {
     Granted(Vec<Lease>, Trust),
-    Failed(AcquireError),
+    Failed(ClientError),
     /// A signal interrupted the wait. The error states whether the request was cancelled.
     Interrupted(CliError),
 }
@@ -63,7 +63,7 @@ struct QueuePosition {
 impl QueuePosition {
     fn status_line(&self, request: &LockRequest) -> String {
         let Queued { place, freezes, .. } = &self.queued;
-        status_line(place, freezes.as_deref(), self.received_at.elapsed(), request.pool())
+        status_line(place, freezes, self.received_at.elapsed(), request.pool())
     }
 
     fn distance(&self) -> (bool, u64) {
@@ -89,7 +89,7 @@ impl LockRequest {
 
     /// Converts a rejection into an error. For a pool the server reports only one of the locks, so
     /// the message adds that the pool as a whole is unavailable.
-    pub(crate) fn to_error(&self, failure: AcquireError) -> CliError {
+    pub(crate) fn to_error(&self, failure: ClientError) -> CliError {
         let error = CliError::from(failure);
         let Some(PoolRequest { needed, offered }) = self.pool() else { return error };
 
@@ -127,8 +127,7 @@ impl LockRequest {
         let bypassed_freezes = usize::from(self.options.under.is_some());
         let blocked_locks = positions
             .values()
-            .filter_map(|position| position.queued.freezes.as_ref())
-            .filter(|freezes| freezes.len() > bypassed_freezes)
+            .filter(|position| position.queued.freezes.len() > bypassed_freezes)
             .count();
         blocked_locks as u64 > self.spare_locks()
     }
@@ -146,7 +145,7 @@ impl LockRequest {
         &self,
         client: &Client,
         positions: &QueuePositions,
-    ) -> Result<(Vec<Lease>, Trust), AcquireError> {
+    ) -> Result<(Vec<Lease>, Trust), ClientError> {
         let (granted, trust) = client
             .acquire_locks(self.to_acquire(), |queued| record_position(positions, queued))
             .await?;
@@ -166,14 +165,14 @@ fn record_position(positions: &QueuePositions, queued: Queued) {
 pub(crate) async fn acquire_persistent(
     holder: &HolderClient,
     request: &LockRequest,
-) -> Result<Leases, AcquireError> {
+) -> Result<Leases, ClientError> {
     let positions = QueuePositions::default();
     let acquire =
         holder.acquire_locks(request.to_acquire(), |queued| record_position(&positions, queued));
     let response = tokio::select! {
         response = acquire => response,
         never = show_progress(&positions, request) => never,
-        never = report_lost_quorum(holder.client(), request) => never,
+        never = report_outage(holder.client(), request) => never,
     };
 
     clear_progress(&positions, request);
@@ -196,17 +195,22 @@ async fn show_progress(positions: &QueuePositions, request: &LockRequest) -> ! {
     pending().await
 }
 
-/// Logs that the cluster has no quorum. The client retries for the whole wait, which may be hours.
-async fn report_lost_quorum(client: &Client, request: &LockRequest) -> ! {
+/// Logs that the cluster has no quorum, or that another cluster responds in its place. The client
+/// retries for the whole wait, which may be hours.
+async fn report_outage(client: &Client, request: &LockRequest) -> ! {
+    const NO_LEADER: &str = "no reachable node has a leader with a quorum; see `oarlock status`";
     loop {
         sleep(REFRESH_INTERVAL).await;
-        if request.wait_ms > Some(0) && client.has_no_leader() {
+        let problem = if client.has_no_leader() {
+            Some(NO_LEADER.to_owned())
+        } else {
+            client.foreign_cluster_hint()
+        };
+        if request.wait_ms > Some(0)
+            && let Some(problem) = problem
+        {
             clear_line();
-            note(&format!(
-                "oarlock: waiting for {}: no reachable node has a leader with a quorum; see \
-                 `oarlock status`",
-                request.names.join(", ")
-            ));
+            note(&format!("oarlock: waiting for {}: {problem}", request.names.join(", ")));
             sleep(LOG_EVERY).await;
         }
     }
@@ -263,7 +267,7 @@ pub(crate) async fn acquire(
             return wait_end;
         }
         never = show_progress(&positions, request) => never,
-        never = report_lost_quorum(client, request) => never,
+        never = report_outage(client, request) => never,
     };
 
     // The wait was interrupted. If the lock is granted meanwhile, `cancel` reports a failure,
@@ -313,8 +317,8 @@ async fn notify_of_positions(
 }
 
 /// Whether a request was rejected without waiting, because its lock is held or frozen.
-fn is_unavailable(failure: &AcquireError) -> bool {
-    let ClientError::Refused(problem) = &failure.error else { return false };
+fn is_unavailable(failure: &ClientError) -> bool {
+    let ClientError::Refused(problem) = &failure else { return false };
     matches!(problem.kind.as_str(), "lock-held" | "frozen")
 }
 
@@ -329,24 +333,22 @@ async fn confirm_rejection(
     client: &Client,
     request: &LockRequest,
     positions: &QueuePositions,
-    rejection: AcquireError,
+    rejection: ClientError,
 ) -> WaitEnd {
     match request.send(client, positions).await {
         Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
 
         // The cluster has decided on the lock. Any other rejection, such as for a full queue or an
         // expired credential, does not stop the other copy.
-        Err(AcquireError { error: ClientError::Refused(problem), .. })
-            if matches!(problem.status, 409 | 410 | 412) =>
-        {
+        Err(ClientError::Refused(problem)) if matches!(problem.status, 409 | 410 | 412) => {
             WaitEnd::Failed(rejection)
         }
-        Err(AcquireError { error, .. }) => {
+        Err(error) => {
             let reason = format!(
                 "the lock was held, but one node did not respond and may still grant this request: \
                  {error}"
             );
-            WaitEnd::Failed(ClientError::Unknown(reason).into())
+            WaitEnd::Failed(ClientError::Unknown(reason))
         }
     }
 }
@@ -371,7 +373,7 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
             release_all(client, leases.into_iter().map(|lease| lease.lease_id).collect()).await
         }
         // A rejected request neither holds nor waits for anything.
-        Err(failure) => matches!(failure.error, ClientError::Refused(_)),
+        Err(failure) => matches!(failure, ClientError::Refused(_)),
     };
 
     // The retry also reports the positions that are not known yet.
@@ -388,13 +390,11 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
         }
     }
 
-    let lease_ids: Option<Vec<String>> = known_positions
+    let lease_ids = known_positions
         .borrow()
         .values()
         .map(|position| position.queued.lease_id.clone())
         .collect();
-    // Nodes of the first release do not send lease ids.
-    let Some(lease_ids) = lease_ids else { return false };
 
     // A narrowed request may have been granted under a lease id that no position has shown.
     release_all(client, lease_ids).await && (!is_narrowed || release_result().await)
@@ -402,8 +402,8 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
 
 /// Ends the granted leases among these with a failure report, because their work will not start. A
 /// release would record a successful run. The caller must still release them: the report rejects
-/// a lease that is waiting, and a cluster below feature level 8 rejects all. A grant between the
-/// report and that release does count as a success.
+/// a lease that is waiting. A grant between the report and that release
+/// does count as a success.
 pub(crate) async fn report_unused(client: &Client, lease_ids: Vec<String>) {
     if !lease_ids.is_empty() {
         let request =
@@ -535,7 +535,7 @@ fn obstacles(request: &LockRequest, positions: &PositionsByLock) -> Option<(Vec<
     let holders = &queued.place.why.holders;
     let has_warning = holders.first().is_some_and(|holder| holder.warning().is_some());
     let holder_tokens = holders.iter().map(|holder| holder.token);
-    let freeze_tokens = queued.freezes.iter().flatten().map(|freeze| freeze.token);
+    let freeze_tokens = queued.freezes.iter().map(|freeze| freeze.token);
     Some((holder_tokens.chain(freeze_tokens).collect(), has_warning))
 }
 
@@ -543,7 +543,7 @@ fn obstacles(request: &LockRequest, positions: &PositionsByLock) -> Option<(Vec<
 /// since the node reported `place` and `freezes`.
 fn status_line(
     place: &Place,
-    freezes: Option<&[Freeze]>,
+    freezes: &[Freeze],
     age: Duration,
     pool: Option<PoolRequest>,
 ) -> String {
@@ -559,12 +559,11 @@ fn status_line(
     };
 
     let obstacles = match (freezes, holders) {
-        // Earlier releases (`None`) report freezes only in this text. It also explains a wait
-        // without a freeze or a holder, such as for a lock-delay.
-        (None, _) | (Some([]), None) => place.why.text.clone(),
-        (Some([]), Some(holders)) => holders,
-        (Some(freezes), None) => describe_freezes(freezes, age),
-        (Some(freezes), Some(holders)) => format!("{}; {holders}", describe_freezes(freezes, age)),
+        // This text explains a wait without a freeze or a holder, such as for a lock-delay.
+        ([], None) => place.why.text.clone(),
+        ([], Some(holders)) => holders,
+        (freezes, None) => describe_freezes(freezes, age),
+        (freezes, Some(holders)) => format!("{}; {holders}", describe_freezes(freezes, age)),
     };
 
     let Place { lock, position, .. } = place;
@@ -671,7 +670,7 @@ mod tests {
     #[test]
     fn status_line_shows_position_estimate_and_holders() {
         let since = Duration::from_secs(5);
-        let line = |place: &Place, since, pool| status_line(place, Some(&[]), since, pool);
+        let line = |place: &Place, since, pool| status_line(place, &[], since, pool);
         let expected = "waiting for a: position 2, about 1 min left; held by ann";
         assert_eq!(line(&place(Some(65_400), &["ann"]), since, None), expected);
         let expected = "waiting for a: position 2, longer than usual; held by ann and 2 more";
@@ -697,7 +696,7 @@ mod tests {
         let rejected = || {
             let problem = serde_json::json!({ "type": "wait-timeout", "title": "", "status": 409, "detail": "",
                 "outcome": "not_done", "lock": "a" });
-            ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits")).into()
+            ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits"))
         };
         let names = vec!["a".to_owned(), "b".to_owned()];
         let mut request = LockRequest { names, ..LockRequest::default() };

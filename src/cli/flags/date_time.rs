@@ -1,7 +1,7 @@
 //! Parses the dates, times and weekly schedules that users write in flags and in the freeze file.
 //!
 //! The API accepts only RFC 3339 times and one form of schedule. This module converts the other
-//! common spellings, so they also work with nodes of earlier releases.
+//! common spellings.
 
 use jiff::civil::{Date, DateTime, Time, Weekday};
 use jiff::fmt::temporal::DateTimeParser;

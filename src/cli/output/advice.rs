@@ -71,7 +71,7 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
     // (minimum hold time). If that lasts too long to wait for, the user may want to end it.
     if let Some(lock) = lock_in_long_delay(&error) {
         let lock = quoted(lock);
-        let delay = if error.extensions.in_shortest_hold {
+        let delay = if error.problem.as_ref().is_some_and(|problem| problem.in_shortest_hold) {
             DelayCause::MinimumHold
         } else {
             DelayCause::LockDelay
@@ -90,23 +90,23 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
     let mut suggestions = Vec::new();
     match problem.kind.as_str() {
         // A take-over was rejected, because it would have to wait too long for the holder to stop.
-        "lock-held" if error.extensions.take_over_in_ms.is_some() => {
+        "lock-held" if problem.take_over_in_ms.is_some() => {
             suggestions.push(Suggestion::new("--now", "if you know that the holder has stopped"));
         }
         // A lock that is kept after a failed command never expires, and its message already says
         // how to release it. If another requested lock is frozen or kept, these options may not be
         // enough, so none is suggested.
-        "lock-held" if !is_kept(problem) && error.extensions.frozen_or_kept.is_empty() => {
-            suggestions.extend(suggest_wait(error, problem));
+        "lock-held" if !is_kept(problem) && problem.frozen_or_kept.is_empty() => {
+            suggestions.extend(suggest_wait(problem));
             suggestions.push(Suggestion::new(BACKGROUND, "to queue without waiting"));
 
             // Revoking the holders does not help while a freeze or a delay also blocks the lock.
-            if unavailable_ms(error, problem) == 0 {
+            if unavailable_ms(problem) == 0 {
                 suggestions.push(Suggestion::new(TAKE_OVER, "to revoke it from its holder"));
             }
         }
         "frozen" => {
-            suggestions.extend(suggest_wait(error, problem));
+            suggestions.extend(suggest_wait(problem));
             let purpose = "to bypass the freeze (requires the `force` permission)";
             suggestions.push(Suggestion::new(OVERRIDE, purpose));
         }
@@ -122,10 +122,10 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
 }
 
 /// Suggests `--wait` with a suitable value. Returns `None` if the wait would be too long.
-fn suggest_wait(error: &CliError, problem: &Problem) -> Option<Suggestion> {
+fn suggest_wait(problem: &Problem) -> Option<Suggestion> {
     // A freeze is worth waiting for up to a day, and a lock-delay or minimum hold time up to an
     // hour.
-    let blocked_ms = unavailable_ms(error, problem);
+    let blocked_ms = unavailable_ms(problem);
     if blocked_ms > FREEZE_MS_MAX || delay_ms(problem) > DELAY_MS_MAX {
         return None;
     }
@@ -153,9 +153,9 @@ fn suggest_wait(error: &CliError, problem: &Problem) -> Option<Suggestion> {
 
 /// Returns the time for which freezes, a lock-delay or a minimum hold time block the lock. Holders
 /// do not count, because they can release the lock at any moment.
-fn unavailable_ms(error: &CliError, problem: &Problem) -> u64 {
+fn unavailable_ms(problem: &Problem) -> u64 {
     let mut longest_ms = delay_ms(problem);
-    for freeze in &error.extensions.freezes {
+    for freeze in &problem.freezes {
         // A freeze without an end lasts until someone lifts it.
         longest_ms = longest_ms.max(freeze.ends_in_ms.unwrap_or(u64::MAX));
     }
@@ -200,7 +200,8 @@ mod tests {
         let freeze =
             json!({ "name": "a", "owner": "o", "token": 1, "since": "", "ends_in_ms": ends_in_ms });
         let mut failure = rejection("frozen", None);
-        failure.extensions.freezes.push(serde_json::from_value(freeze).expect("the JSON fits"));
+        let problem = failure.problem.as_mut().expect("a rejection");
+        problem.freezes.push(serde_json::from_value(freeze).expect("the JSON fits"));
         failure
     }
 
@@ -243,7 +244,7 @@ mod tests {
         assert_eq!(delayed(900_000), "a: busy; add --wait 17m to wait in the queue");
         assert_eq!(delayed(21 * HOUR_MS), "a: busy; `oarlock why a` shows how to end a lock-delay");
         let mut minimum_hold = rejection("lock-held", Some(21 * HOUR_MS));
-        minimum_hold.extensions.in_shortest_hold = true;
+        minimum_hold.problem.as_mut().expect("a rejection").in_shortest_hold = true;
         assert_eq!(
             message("acquire a", minimum_hold),
             "a: busy; `oarlock why a` shows how to end a minimum hold time"

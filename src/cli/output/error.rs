@@ -5,13 +5,12 @@
 
 use std::process::ExitCode;
 
-use oarlock_client::wire::{Problem, ProblemExtensions};
-use oarlock_client::{AcquireError, ClientError};
+use oarlock_client::ClientError;
+use oarlock_client::wire::Problem;
 use oarlock_node::NodeError;
 use oarlock_node::config::ConfigErrors;
 use oarlock_text::jwt;
 use rustix::process::Signal;
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::output::escape::escape_json;
@@ -32,8 +31,6 @@ pub(crate) struct CliError {
     pub(crate) message: String,
     /// The rejection that the cluster returned.
     pub(crate) problem: Option<Box<Problem>>,
-    /// The additional fields of that rejection.
-    pub(crate) extensions: Box<ProblemExtensions>,
     /// True if stdout already contains a result, so that no JSON problem may be appended.
     pub(crate) has_result: bool,
     /// The signal that ended the command. This process terminates by the same signal.
@@ -45,12 +42,10 @@ pub(crate) struct CliError {
 impl CliError {
     pub(crate) fn exit(exit_code: u8, message: impl Into<String>) -> Self {
         let message = message.into();
-        let extensions = Box::default();
         Self {
             exit_code,
             message,
             problem: None,
-            extensions,
             has_result: false,
             signal: None,
             problem_code: None,
@@ -131,14 +126,6 @@ impl CliError {
         self.problem.as_ref().map(|problem| problem.kind.as_str())
     }
 
-    /// Whether the cluster may be too old for the request; see [`ClientError::may_be_unsupported`].
-    pub(crate) fn may_be_unsupported(&self) -> bool {
-        match &self.problem {
-            Some(problem) => ClientError::Refused(problem.clone()).may_be_unsupported(),
-            None => false,
-        }
-    }
-
     /// Returns true if no node returned a usable response.
     pub(crate) fn is_no_response(&self) -> bool {
         self.problem.is_none() && matches!(self.exit_code, NOT_DONE | UNKNOWN)
@@ -164,7 +151,7 @@ impl CliError {
     /// closest HTTP status.
     pub(crate) fn as_json(&self) -> Value {
         if let Some(problem) = &self.problem {
-            return json!(ProblemBody { problem, extensions: &self.extensions });
+            return json!(problem);
         }
 
         let code = self.problem_code.unwrap_or(self.exit_code);
@@ -187,15 +174,6 @@ impl CliError {
     }
 }
 
-/// A problem object with its extension fields, as the server sent it.
-#[derive(Serialize)]
-struct ProblemBody<'a> {
-    #[serde(flatten)]
-    problem: &'a Problem,
-    #[serde(flatten)]
-    extensions: &'a ProblemExtensions,
-}
-
 pub(crate) const PEER_PORT_ADVICE: &str =
     "this is probably the peer port of a node: pass its API address with --endpoint";
 
@@ -215,36 +193,32 @@ pub(crate) fn is_peer_port(error: &str) -> bool {
 }
 
 impl From<ClientError> for CliError {
-    fn from(error: ClientError) -> Self {
-        AcquireError::from(error).into()
-    }
-}
-
-impl From<AcquireError> for CliError {
     /// Converts a client error to an exit code and a message with the next step. `Unreachable`
     /// means that the request was not applied, and `Unknown` that it may have been.
-    fn from(failure: AcquireError) -> Self {
-        let AcquireError { error, extensions, .. } = failure;
+    fn from(error: ClientError) -> Self {
         match error {
             ClientError::Refused(problem) => {
-                let message = rejection::describe(&problem, &extensions);
+                let message = rejection::describe(&problem);
                 let error = Self::exit(rejection::exit_code(&problem), message);
-                Self { problem: Some(problem), extensions: Box::new(extensions), ..error }
+                Self { problem: Some(problem), ..error }
             }
             // This process has no free file descriptor, so advice about the cluster would mislead.
             ClientError::Unreachable(_) if error.is_out_of_descriptors() => {
                 Self::unreachable(error.to_string())
             }
             // The nodes responded, but some member runs a release that lacks the feature.
-            ClientError::Unreachable(_) if error.is_not_upgraded() => {
+            ClientError::Unreachable(_) if error.may_be_unsupported() => {
                 Self::unreachable(format!("{error}; the request was not applied"))
             }
             ClientError::Unreachable(_) if error.is_overloaded() => Self::unreachable(format!(
                 "{error}; the request was not applied: try again later, or run `oarlock doctor`"
             )),
-            // Whatever the old cluster has done, no command can check it any more.
+            // The message ends with the next step, and no command can check what the cluster has done.
             ClientError::Unknown(_) if error.is_cluster_replaced() => {
-                Self::unknown(format!("{error}; run `oarlock status`"))
+                Self::unknown(error.to_string())
+            }
+            ClientError::Unreachable(_) if error.is_cluster_replaced() => {
+                Self::unreachable(error.to_string())
             }
             // The address does not speak HTTP, like the port on which the nodes talk to each
             // other.
@@ -272,7 +246,7 @@ impl From<AcquireError> for CliError {
             ClientError::Insecure(reason) => {
                 Self::usage(format!("{}; {INSECURE_ADVICE}", insecure_cause(&reason)))
             }
-            ClientError::Protocol(_) => Self::usage(format!(
+            _ => Self::usage(format!(
                 "{error}; check that --endpoint is the address of an oarlock node"
             )),
         }

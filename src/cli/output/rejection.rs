@@ -5,9 +5,7 @@
 //! change between releases, so they are never parsed, only shown in full. Options that could
 //! overcome a rejection depend on the command, and are suggested by [`super::advice`].
 
-use oarlock_client::wire::{
-    Fate, Freeze, HOLDER_KEY, Holder, InspectedLock, Problem, ProblemExtensions, who,
-};
+use oarlock_client::wire::{Fate, Freeze, HOLDER_KEY, Holder, Lock, Problem, who};
 use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 
 use crate::cli::flags::holder::quoted;
@@ -71,11 +69,11 @@ fn exit_code_for_status(status: u16) -> u8 {
 
 /// Returns the message for a rejection. Falls back to the server's `detail` for types that need no
 /// rephrasing.
-pub(crate) fn describe(problem: &Problem, extensions: &ProblemExtensions) -> String {
+pub(crate) fn describe(problem: &Problem) -> String {
     if let Some(message) = static_message(&problem.kind) {
         return message.to_owned();
     }
-    message_from_fields(problem, extensions).unwrap_or_else(|| problem.detail.clone())
+    message_from_fields(problem).unwrap_or_else(|| problem.detail.clone())
 }
 
 /// Returns the message for a problem type that needs no fields of the rejection. It replaces the
@@ -122,21 +120,21 @@ fn static_message(kind: &str) -> Option<&'static str> {
 
 /// Builds a message from the fields of a rejection. Returns `None` for other types, and if a field
 /// that the message needs is missing, as it can be in the response of another release.
-fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
+fn message_from_fields(problem: &Problem) -> Option<String> {
     let lock = problem.lock.as_deref();
     let message = match problem.kind.as_str() {
-        "lock-held" => describe_held(lock?, problem, extensions)?,
-        "tick-failed" => describe_failed_tick(lock?, extensions)?,
+        "lock-held" => describe_held(lock?, problem)?,
+        "tick-failed" => describe_failed_tick(lock?, problem)?,
         // Without the list of freezes, the server's own text is all that there is to show.
-        "frozen" if !extensions.freezes.is_empty() => {
-            format!("{} is {}", lock?, describe_obstacles(problem, extensions)?)
+        "frozen" if !problem.freezes.is_empty() => {
+            format!("{} is {}", lock?, describe_obstacles(problem)?)
         }
         "superseded" => format!(
             "build {} was granted this lock or is waiting for it, so older builds are rejected; \
              {ROLLBACK_ADVICE}",
-            extensions.newer_build?
+            problem.newer_build?
         ),
-        "wait-timeout" => describe_wait_timeout(lock?, problem, extensions),
+        "wait-timeout" => describe_wait_timeout(lock?, problem),
         "permit-limit-differs" => format!(
             "the holders or waiters of this semaphore use a limit of {}: use the same limit, or \
              wait until all permits are released",
@@ -158,10 +156,10 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
     Some(message)
 }
 
-fn describe_held(lock: &str, problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
-    let obstacles = describe_obstacles(problem, extensions)?;
+fn describe_held(lock: &str, problem: &Problem) -> Option<String> {
+    let obstacles = describe_obstacles(problem)?;
 
-    if let Some(take_over_in_ms) = extensions.take_over_in_ms {
+    if let Some(take_over_in_ms) = problem.take_over_in_ms {
         return Some(format!(
             "{lock}: {obstacles}; the lock was not taken over, because its holder may keep working \
              for {}, which is longer than this request waits",
@@ -171,9 +169,9 @@ fn describe_held(lock: &str, problem: &Problem, extensions: &ProblemExtensions) 
     Some(format!("{lock}: {obstacles}{}", kept_lock_suffix(lock, problem)))
 }
 
-fn describe_wait_timeout(lock: &str, problem: &Problem, extensions: &ProblemExtensions) -> String {
+fn describe_wait_timeout(lock: &str, problem: &Problem) -> String {
     let advice = kept_lock_suffix(lock, problem);
-    match describe_obstacles(problem, extensions) {
+    match describe_obstacles(problem) {
         Some(obstacles) => format!("timed out waiting for {lock}: {obstacles}{advice}"),
         None => format!("timed out waiting for {lock}{advice}"),
     }
@@ -194,8 +192,8 @@ fn describe_deadlock(problem: &Problem) -> Option<String> {
     ))
 }
 
-fn describe_failed_tick(lock: &str, extensions: &ProblemExtensions) -> Option<String> {
-    let tick = extensions.tick.as_deref()?;
+fn describe_failed_tick(lock: &str, problem: &Problem) -> Option<String> {
+    let tick = problem.tick.as_deref()?;
     let cause = tick.how.as_deref()?;
     let started = Clock::local().moment_of(&tick.started);
 
@@ -217,12 +215,12 @@ fn describe_failed_tick(lock: &str, extensions: &ProblemExtensions) -> Option<St
 
 /// Describes what blocks a grant: freezes, the lock-delay and the holders. Without freezes, this is
 /// the server's own text, or `None` if the server sent none.
-fn describe_obstacles(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
-    if extensions.freezes.is_empty() {
+fn describe_obstacles(problem: &Problem) -> Option<String> {
+    if problem.freezes.is_empty() {
         return problem.why.as_ref().map(|why| escape_line(&why.text));
     }
 
-    let mut parts = vec![format!("frozen: {}", frozen(&extensions.freezes, &Clock::local()))];
+    let mut parts = vec![format!("frozen: {}", frozen(&problem.freezes, &Clock::local()))];
 
     // A rejection because of a freeze does not say which kind of delay also applies.
     if let Some(why) = &problem.why
@@ -262,9 +260,9 @@ pub(crate) fn release_advice(lock: &str, holders: &[Holder]) -> Option<String> {
     let holder = keeper(holders)?;
     let lock = quoted(lock);
 
-    // From feature level 8 on, the kept lease has the job's result in its metadata. Below that, the
-    // job hands the lock over to a new named holder, or to a plain lease if that fails. The release
-    // of a plain lease needs its id, which only the failed job has printed.
+    // A kept lease has the job's result in its metadata. Below feature level 8, a job handed its lock
+    // over to a new named holder or to a plain lease instead, and such locks may still be held. The
+    // release of a plain lease needs its id, which only the failed job has printed.
     let release = match holder.metadata.get(HOLDER_KEY) {
         Some(name) => {
             format!("`oarlock release {lock} --as {}` with the identity of that job", quoted(name))
@@ -294,10 +292,10 @@ pub(crate) enum DelayCause {
 
 impl DelayCause {
     /// Returns the cause for a lock that is known to be unavailable.
-    pub(crate) fn of(inspected: &InspectedLock) -> Self {
+    pub(crate) fn of(inspected: &Lock) -> Self {
         let is_lock_delay = match inspected.lock_delay_ms {
             Some(left_ms) => left_ms > 0,
-            // A cluster below feature level 7 does not report the lock-delay separately.
+            // A node that lags behind does not report the lock-delay.
             None => !inspected.in_shortest_hold,
         };
         if is_lock_delay { Self::LockDelay } else { Self::MinimumHold }
@@ -505,7 +503,6 @@ mod tests {
 
     #[test]
     fn rejection_messages_are_built_from_fields() {
-        let describe = |problem: &Problem| describe(problem, &ProblemExtensions::default());
         let why = json!({ "cause": "held", "text": "held by\nci", "holders": [], "ahead": 0 });
         let fields = json!({ "lock": "a", "why": why });
         let held = describe(&problem("lock-held", 409, fields.clone()));

@@ -1,28 +1,25 @@
 //! Acquires the locks for `oarlock run`.
 //!
 //! It sends one request, and the server decides whether that joins a grant of the named holder,
-//! queues, or belongs to a tick that already ran. Only if an older cluster rejects the request
-//! does it fall back, as `legacy_builds` and `legacy` describe.
+//! queues, or belongs to a tick that already ran.
 
 use std::time::Duration;
 
 use oarlock_client::wire::{Lease, TtlMs};
 use oarlock_client::{
-    AcquireError, Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold,
-    since_boot, tick_of_now,
+    Client, ClientError, LockGuard, is_tick_taken, request_id, since_boot, tick_of_now,
 };
-use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
+use oarlock_core::limits::LONG_WAIT_MS_MAX;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, resolve_owner};
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::legacy::{self, RequestForm};
 use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases, report_losses};
 use crate::cli::cluster::waiting::{self, WaitEnd};
-use crate::cli::cluster::{ci_build, legacy_builds, nesting};
+use crate::cli::cluster::{ci_build, nesting};
 use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::{NESTING_ADVICE, needed_by};
 use crate::cli::output::rejection::{RETRY_LATER, is_kept};
@@ -72,13 +69,12 @@ impl RunArgs {
         Ok(Caller::new(globals, self.owner.clone(), holder))
     }
 
-    /// Acquires the locks. Also returns the caller that holds them and the build number of the
-    /// grant. A fallback may have had to queue without the holder name or the number.
+    /// Acquires the locks. Before a wait, it completes the default owner of `caller`.
     pub(super) async fn acquire(
         &self,
-        mut caller: Caller,
+        caller: &mut Caller,
         context: &mut AcquireContext<'_>,
-    ) -> Result<(LockGuard, Caller, Option<u64>), CliError> {
+    ) -> Result<LockGuard, CliError> {
         let client = context.client;
         if let Some(holder_name) = &caller.holder {
             // `--on-failure keep` cannot keep a lock that an enclosing `oarlock run` shares.
@@ -89,26 +85,15 @@ impl RunArgs {
             resolve_owner(client, owner).await;
         }
 
-        let mut request = self.request(&caller);
+        let mut request = self.request(caller);
         if nesting::needs_inherited_name(client, &request).await {
             request.lease_kind = HolderLeaseKind::Inherited;
         }
 
-        let mut sent_options = request.options.clone();
-        let mut is_legacy = false;
-        let result =
-            legacy_builds::with_fallback(client, &request, async |sender, request, form| {
-                sent_options.clone_from(&request.options);
-                if form == RequestForm::Legacy {
-                    is_legacy = true;
-                    return self.acquire_legacy(request, &mut caller, context).await;
-                }
-                match self.once_per {
-                    Some(period) => self.acquire_tick(sender, period, request, context).await,
-                    None => self.wait_for_locks(sender, request.clone(), context).await,
-                }
-            })
-            .await;
+        let result = match self.once_per {
+            Some(period) => self.acquire_tick(period, &request, context).await,
+            None => self.wait_for_locks(request.clone(), context).await,
+        };
         let lock = match result {
             Ok(lock) => lock,
             Err(error) => {
@@ -116,12 +101,7 @@ impl RunArgs {
                 if let Some(message) = describe_nesting(client, &request, &error).await {
                     return Err(CliError::exit(HELD, message));
                 }
-                // Without a pipeline in the request, the newer build may belong to another
-                // pipeline, which is no reason to skip this one.
-                if error.kind() == Some("superseded") && sent_options.pipeline.is_none() {
-                    return Err(self.fail_unless_outdated(client, &request, error).await);
-                }
-                return Err(self.skip_taken_tick(client, error, is_legacy).await);
+                return Err(self.skip_taken_tick(client, error).await);
             }
         };
 
@@ -132,7 +112,7 @@ impl RunArgs {
         {
             report_losses(client, holder_name, lock.leases()).await;
         }
-        Ok((lock, caller, sent_options.build))
+        Ok(lock)
     }
 
     /// Gives up the locks of a command that did not start. A release would record a successful run.
@@ -178,7 +158,6 @@ impl RunArgs {
     /// tick's real run.
     async fn acquire_tick(
         &self,
-        sender: &Client,
         period: Duration,
         request: &LockRequest,
         context: &mut AcquireContext<'_>,
@@ -189,16 +168,14 @@ impl RunArgs {
 
         let mut is_wait_reported = false;
         loop {
-            let error = match self.wait_for_locks(sender, request.clone(), context).await {
+            let error = match self.wait_for_locks(request.clone(), context).await {
                 Ok(lock) => return Ok(lock),
                 Err(error) => error,
             };
 
-            // Only the previous run is worth waiting for, and a `lock-held` with a `tick` names
-            // that run. The time limit leaves room for the backoff and for the next attempt.
-            let is_held_by_previous_run =
-                self.is_job_lock_held(&error) && error.extensions.tick.is_some();
-            if !is_held_by_previous_run || since_boot() + 2 * backoff >= retry_until {
+            // Only the previous run is worth waiting for. The time limit leaves room for the backoff
+            // and for the next attempt.
+            if !self.is_held_by_previous_run(&error) || since_boot() + 2 * backoff >= retry_until {
                 return Err(error);
             }
 
@@ -218,16 +195,18 @@ impl RunArgs {
         }
     }
 
-    /// Whether a rejection says that the first lock is held. Only that lock names a scheduled job,
-    /// because different jobs may share the others.
-    fn is_job_lock_held(&self, error: &CliError) -> bool {
+    /// Whether a rejection says that the previous run holds the first lock. Only that lock names a
+    /// scheduled job, because different jobs may share the others.
+    fn is_held_by_previous_run(&self, error: &CliError) -> bool {
         let Some(problem) = &error.problem else { return false };
-        problem.kind == "lock-held" && problem.lock.as_ref() == self.names.first()
+        problem.kind == "lock-held"
+            && problem.tick.is_some()
+            && problem.lock.as_ref() == self.names.first()
     }
 
     /// Turns the rejection of `--once-per` into a skip if another machine does the job. Returns
     /// every other error unchanged.
-    async fn skip_taken_tick(&self, client: &Client, error: CliError, is_legacy: bool) -> CliError {
+    async fn skip_taken_tick(&self, client: &Client, error: CliError) -> CliError {
         if self.once_per.is_none() {
             return error;
         }
@@ -239,91 +218,16 @@ impl RunArgs {
             return error;
         }
         // Only the first lock names the job. Different jobs may share the others, so their holder
-        // or tick proves nothing. A legacy request has no tick, and counts any of its locks.
-        if problem.lock.as_ref() != self.names.first() && !is_legacy {
+        // or tick proves nothing.
+        if problem.lock.as_ref() != self.names.first() || !is_tick_taken(problem) {
             return error;
         }
 
-        // A cluster below feature level 7 (`is_legacy`) has no ticks, so a minimum hold time marks
-        // a finished run. The rejections of old nodes do not mention it, and it takes another
-        // request to find out.
-        let is_taken = is_tick_taken(problem, &error.extensions, is_legacy)
-            || (is_legacy && skip::is_in_minimum_hold(client, problem).await);
-        if !is_taken {
-            return error;
-        }
-
-        let reason = match &error.extensions.tick {
+        let reason = match &problem.tick {
             Some(tick) => skip::describe_tick(problem, tick),
             None => skip::describe_holder(client, problem).await,
         };
         self.skipped(&reason)
-    }
-
-    /// Acquires the locks from a cluster below feature level 7.
-    ///
-    /// Such a cluster lets all commands with the same holder name share a grant. A name inherited
-    /// from `OARLOCK_AS` is therefore used only if the command gets a grant of its own, or joins a
-    /// persistent lock of the holder or an enclosing run. Otherwise it is removed from `caller`.
-    async fn acquire_legacy(
-        &self,
-        request: &LockRequest,
-        caller: &mut Caller,
-        context: &mut AcquireContext<'_>,
-    ) -> Result<LockGuard, CliError> {
-        // Such a cluster does not record scheduled runs, so a minimum hold time keeps other hosts
-        // from repeating one.
-        let mut request = legacy::downgrade(request);
-        if let Some(period) = self.once_per {
-            request.options.min_hold.get_or_insert(shortest_hold(period));
-        }
-
-        if let Some(holder_name) = &caller.holder
-            && self.is_inherited()
-        {
-            if let Some(lock) = self.try_inherited_name(holder_name, &request, context).await? {
-                return Ok(lock);
-            }
-            // Under the name, this command could share a grant with a parallel one. It holds
-            // nothing at this point, and queues without the name like any other client.
-            *caller = caller.without_holder();
-            request.set_caller(caller);
-        }
-        self.wait_for_locks(context.client, request, context).await
-    }
-
-    /// Sends the request to a cluster below feature level 7, under a holder name that is inherited
-    /// from `OARLOCK_AS`. Such a cluster lets all commands with that name share a grant, although
-    /// they may rely on exclusion. Returns `None`, and holds nothing, if the command has to queue
-    /// without the name.
-    async fn try_inherited_name(
-        &self,
-        holder_name: &str,
-        request: &LockRequest,
-        context: &mut AcquireContext<'_>,
-    ) -> Result<Option<LockGuard>, CliError> {
-        let holder = context.client.holder(holder_name);
-
-        // Two commands that find that they share a grant may both release it below. Its minimum
-        // hold time would then keep the lock unavailable although neither ran. With `--min-hold`,
-        // the name is therefore safe only for a lock that the holder already has.
-        if self.options.min_hold.is_some() {
-            let others = OtherLeases::read(&holder, &[]).await?;
-            if !self.names.iter().any(|lock| others.cover(lock)) {
-                return Ok(None);
-            }
-        }
-
-        let lock = self.wait_for_locks(context.client, request.clone(), context).await?;
-        let is_shared = legacy::joined_parallel_command(&holder, lock.leases()).await;
-        if matches!(is_shared, Ok(false)) {
-            return Ok(Some(lock));
-        }
-
-        // A parallel command shares the grant, or may do so if the check has failed.
-        release(lock).await;
-        is_shared?;
-        Ok(None)
     }
 
     /// Returns the request, without the wait and the request id, which differ between attempts.
@@ -349,18 +253,14 @@ impl RunArgs {
         request
     }
 
-    /// Sends the request through `sender`, and resends it if it drops out of the queue before
-    /// `--wait` has elapsed, or if the locks are already lost when their grant arrives. `sender`
-    /// may be a variant of `context.client` that fails at once on an old cluster, so that the
-    /// caller can fall back.
+    /// Sends the request, and resends it if it drops out of the queue before `--wait` has elapsed, or
+    /// if the locks are already lost when their grant arrives.
     async fn wait_for_locks(
         &self,
-        sender: &Client,
         mut request: LockRequest,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
         let AcquireContext { wait_until, stop_before, terminal, probe, withdrawn, .. } = *context;
-        let sender = &sender.for_acquire(wait_until);
         let client = &context.client.for_acquire(wait_until);
         let mut had_late_grant = false;
         let mut superseded_by = None;
@@ -370,15 +270,15 @@ impl RunArgs {
 
             // A scheduled run (`--once-per`, which sets `tick`) never queues. Others wait for the
             // remaining time, up to the cluster's limit.
-            let sent_wait_ms = ms(wait_until.saturating_sub(since_boot()));
             if request.tick.is_none() {
-                request.wait_ms = Some(sent_wait_ms.min(LONG_WAIT_MS_MAX));
+                let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
+                request.wait_ms = Some(wait_left_ms.min(LONG_WAIT_MS_MAX));
             }
 
             // No other command uses the new id.
             let has_new_id = true;
             let acquire = waiting::acquire(
-                sender,
+                client,
                 &request,
                 has_new_id,
                 |is_frozen| probe.wait(is_frozen),
@@ -395,13 +295,13 @@ impl RunArgs {
                         Err(error) => (leases, error),
                     }
                 }
-                WaitEnd::Failed(failure) if failure.error.is_late_grant() => {
+                WaitEnd::Failed(failure) if failure.is_late_grant() => {
                     // The lock was already lost when its grant arrived, so no lease is returned.
-                    (Vec::new(), failure.error)
+                    (Vec::new(), failure)
                 }
                 WaitEnd::Failed(failure) => {
                     let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
-                    if should_requeue(&failure.error, sent_wait_ms, wait_left_ms) {
+                    if should_requeue(&failure, wait_left_ms) {
                         continue;
                     }
 
@@ -410,7 +310,10 @@ impl RunArgs {
                     // grant. A new request to join is rejected only if the newer build was granted
                     // the lock, so send one. `None` compares as less, so this retries once for each
                     // higher build number.
-                    let newer_build = failure.extensions.newer_build;
+                    let newer_build = match &failure {
+                        ClientError::Refused(problem) => problem.newer_build,
+                        _ => None,
+                    };
                     if request.holder.is_some() && newer_build > superseded_by {
                         superseded_by = newer_build;
                         continue;
@@ -440,17 +343,17 @@ impl RunArgs {
     fn acquire_error(
         &self,
         request: &LockRequest,
-        failure: AcquireError,
+        failure: ClientError,
         had_late_grant: bool,
     ) -> CliError {
         // With `--if-held skip`, a rejection would count as a job that someone else does.
-        if had_late_grant && let Some(error) = failure.error.after_late_grant() {
+        if had_late_grant && let Some(error) = failure.after_late_grant() {
             return CliError::unknown(error.to_string());
         }
 
         // The lock may have been granted, but without a lease id this process cannot release it.
-        if let ClientError::Unknown(reason) = &failure.error
-            && !failure.error.is_cluster_replaced()
+        if let ClientError::Unknown(reason) = &failure
+            && !failure.is_cluster_replaced()
         {
             let ttl = span(self.ttl);
             let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
@@ -512,45 +415,13 @@ async fn describe_nesting(
     })
 }
 
-/// Whether an error only means that a request has dropped out of the queue before the end of
-/// `--wait`. Of that wait, `sent_wait_ms` remained when the request was sent, and `wait_left_ms`
-/// remains now.
-fn should_requeue(error: &ClientError, sent_wait_ms: u64, wait_left_ms: u64) -> bool {
+/// Whether an error only means that a request has dropped out of the queue, because no node was
+/// reachable for longer than its grace period. `wait_left_ms` is the rest of `--wait`.
+fn should_requeue(error: &ClientError, wait_left_ms: u64) -> bool {
     // Only a rejection by the cluster shows that the request has left the queue.
     let ClientError::Refused(problem) = error else { return false };
 
-    // A request without a wait would fail with `lock-held`, and hide how the wait ended.
-    if wait_left_ms == 0 {
-        return false;
-    }
-
-    // A release by name also ends the waits of the holder, and that is intended.
-    if problem.how.as_deref() == Some("released") {
-        return false;
-    }
-
-    match problem.kind.as_str() {
-        // A cluster below feature level 7 ends every wait after an hour (`WAIT_MS_MAX`), so a
-        // longer one was cut short.
-        "wait-timeout" => sent_wait_ms > WAIT_MS_MAX,
-        // No node was reachable for longer than the grace period of the waiter.
-        "lease-gone" => true,
-        _ => false,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_run_wait_is_requeued_only_before_its_deadline() {
-        let problem = serde_json::json!({
-            "type": "wait-timeout", "title": "", "status": 409, "detail": "", "outcome": "not_done",
-        });
-        let timeout = ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits"));
-        assert!(should_requeue(&timeout, 2 * WAIT_MS_MAX, WAIT_MS_MAX));
-        assert!(!should_requeue(&timeout, 2 * WAIT_MS_MAX, 0));
-        assert!(!should_requeue(&timeout, WAIT_MS_MAX, 5));
-    }
+    // A request without a wait would fail with `lock-held`, and hide how the wait ended. A release by
+    // name also ends the waits of the holder, and that is intended.
+    problem.kind == "lease-gone" && wait_left_ms > 0 && problem.how.as_deref() != Some("released")
 }

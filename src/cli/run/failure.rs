@@ -5,8 +5,8 @@
 //! lock has to stay held until a person releases it. The cluster does both when it applies the
 //! report.
 //!
-//! If either protection is at stake, a report that fails is never followed by a release. The leases
-//! are left to expire, which starts their lock-delay.
+//! A report that fails is never followed by a release, which would count as a success. The leases are
+//! left to expire, which starts their lock-delay.
 
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::flags::holder::{self, quoted};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::{
-    LockLoss, as_loss, describe_expiry, describe_failed_keep, release_by, release_deadline,
+    LockLoss, as_loss, describe_expiry, describe_failed_keep, release_deadline,
 };
+use crate::cli::run::log_line;
 use crate::cli::run::retry::Retrier;
 use crate::cli::run::state_machine::{CommandExit, ExitCause, StopRequest};
 use crate::cli::run::supervise::lock_names;
-use crate::cli::run::{level_7, log_line};
 
 /// The highest signal number of any supported system. A shell whose child is killed by signal N
 /// exits with 128 + N.
@@ -140,28 +140,6 @@ impl Failure {
             Err(error) => error,
         };
 
-        // A cluster below feature level 8 has no failure report, and keeps a lock by a hand-over.
-        if self.keeps_lock && error.may_be_unsupported() {
-            let reason = &self.reason;
-            return level_7::keep(client, lock, holder_name, reason, is_stopped, retrier).await;
-        }
-
-        // A release would count as a success, so it is only for a cluster that has no failure reports.
-        // It would also skip a lock-delay, so the leases are left to expire if one is at stake.
-        if error.may_be_unsupported() && lock_delay.is_none() {
-            // A command that joins the lock of a named holder inherits its lock-delay, and no
-            // response shows whether there is one.
-            let may_inherit_delay = match holder_name {
-                Some(name) if is_stopped => {
-                    level_7::may_have_joined(client, name, lock.leases()).await
-                }
-                Some(_) | None => false,
-            };
-            if !may_inherit_delay {
-                return release_by(lock, deadline).await;
-            }
-        }
-
         // A lost lock has already been reported, so it is mentioned only if it was to be kept.
         if self.keeps_lock || lock.is_held() {
             log_line(&self.describe_unconfirmed(&lock, &error));
@@ -174,7 +152,7 @@ impl Failure {
     /// response to the report does not mention it.
     async fn log_inherited_delays(&self, client: &Client, lock: &LockGuard) {
         for lease in lock.leases() {
-            if let Ok(inspected) = client.inspect_all(&lease.lock, LINEARIZABLE).await
+            if let Ok(inspected) = client.inspect(&lease.lock, LINEARIZABLE).await
                 && let Some(delay_ms) = inspected.lock_delay_ms.filter(|delay_ms| *delay_ms > 0)
             {
                 self.log_delay(&lease.lock, Duration::from_secs(delay_ms.div_ceil(1_000)));
@@ -224,12 +202,6 @@ impl Failure {
         }
 
         let expiry = describe_expiry(lock);
-        if error.may_be_unsupported() {
-            return format!(
-                "{names} is not released, so that any lock-delay applies; it {expiry}: the cluster \
-                 is below feature level 8"
-            );
-        }
         format!(
             "{names} is not released, because the failure was not recorded; it {expiry}: {error}"
         )

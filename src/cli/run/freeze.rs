@@ -10,8 +10,8 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_client::wire::{FreezeRequest, ListedLocks, Lock, TtlMs, who};
-use oarlock_client::{Client, ClientError, LockGuard, since_boot};
+use oarlock_client::wire::{FreezeRequest, Lock, TtlMs, who};
+use oarlock_client::{Client, ClientError, ListOptions, LockGuard, since_boot};
 use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
 
@@ -210,18 +210,24 @@ impl Drain<'_> {
 
         let mut names_to_inspect = Vec::new();
         if self.scope.ends_with('/') {
+            // A freeze of `/` covers all locks, whose names do not start with a slash.
+            let prefix = if self.scope == "/" { "" } else { self.scope };
             let mut cursor = None;
             loop {
-                let listed = self.list_page(cursor.as_deref()).await?;
-                for lock in listed.page.locks {
-                    let lock_delay_ms = listed.lock_delays_ms.get(&lock.lock);
-                    let is_delayed = lock_delay_ms.is_some_and(|left_ms| *left_ms > 0);
+                let options = ListOptions {
+                    limit: Some(PAGE_SIZE),
+                    cursor: cursor.as_deref(),
+                    ..ListOptions::default()
+                };
+                let listed = self.client.list(prefix, options).await?;
+                for lock in listed.locks {
+                    let is_delayed = lock.lock_delay_ms.is_some_and(|left_ms| left_ms > 0);
                     busy.extend(describe_busy(&lock, is_delayed, &own_tokens));
-                    if lock_delay_ms.is_none() {
+                    if lock.lock_delay_ms.is_none() {
                         names_to_inspect.push(lock.lock);
                     }
                 }
-                cursor = listed.page.cursor;
+                cursor = listed.cursor;
                 if cursor.is_none() {
                     break;
                 }
@@ -230,30 +236,16 @@ impl Drain<'_> {
             names_to_inspect.push(self.scope.to_owned());
         }
 
-        // An older node omits the lock-delays from its listing, so each lock takes a request of its
+        // A node that lags omits a lock-delay from its listing, so that lock takes a request of its
         // own. One busy lock is enough to keep waiting, which saves the remaining requests.
         for name in &names_to_inspect {
             if !busy.is_empty() {
                 break;
             }
-            let inspected = self.client.inspect_all(name, LINEARIZABLE).await?;
-            busy.extend(describe_busy(&inspected.lock, is_in_lock_delay(&inspected), &own_tokens));
+            let inspected = self.client.inspect(name, LINEARIZABLE).await?;
+            busy.extend(describe_busy(&inspected, is_in_lock_delay(&inspected), &own_tokens));
         }
         Ok(busy)
-    }
-
-    /// Lists one page of the frozen locks. Fails if the caller may not see all of them.
-    async fn list_page(&self, cursor: Option<&str>) -> Result<ListedLocks, ClientError> {
-        // A freeze of `/` covers all locks, whose names do not start with a slash.
-        let prefix = if self.scope == "/" { "" } else { self.scope };
-        let listed = self.client.list_visible(prefix, PAGE_SIZE, cursor).await?;
-        if listed.only.is_empty() {
-            return Ok(listed);
-        }
-
-        // Unlike `list_visible`, this reports the missing permission as an error.
-        let page = self.client.list(prefix, PAGE_SIZE, cursor).await?;
-        Ok(ListedLocks::new(page, Vec::new()))
     }
 }
 

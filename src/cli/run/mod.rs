@@ -27,7 +27,7 @@
 //! 4. `supervise` sends renewals, losses and signals to the `watchdog`. There, `state_machine` makes
 //!    all decisions, and `executor` performs them. `renewals` logs failed renewals.
 //! 5. `finish` releases the locks. If the command has not succeeded, `failure` reports that instead,
-//!    with `retry` and the fallback `level_7`.
+//!    with `retry`.
 //!
 //! Without a renewal, the command gets SIGTERM `--stop-before` ahead of the local lease deadline,
 //! and SIGKILL shortly before that deadline. If the whole host is suspended, the command can still
@@ -44,7 +44,6 @@ mod finish;
 mod freeze;
 mod give_way;
 mod ipc;
-mod level_7;
 #[cfg(test)]
 mod model_tests;
 mod probe_server;
@@ -345,9 +344,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     // The command is told to stop this long before its lease would expire.
     let stop_before = args.stop_before()?;
     args.apply_ci_defaults()?;
-    // The owner and the holder name of the request. On an old cluster, `acquire` may have to drop
-    // the holder name, so it returns the caller that actually holds the locks.
-    let caller = args.caller(globals)?;
+    let mut caller = args.caller(globals)?;
 
     // Without a command, this process is a sidecar: it holds the lock for another process, which
     // polls the HTTP probe to learn whether it is the leader.
@@ -360,7 +357,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     program::check(&args.command)?;
     let mut setup = RunSetup::new(&args.command, args.on_failure.keeps_lock())?;
 
-    let client = globals.client().bound_to_cluster();
+    let client = globals.client();
     let mut context = AcquireContext {
         client: &client,
         wait_until: since_boot().saturating_add(args.wait),
@@ -371,16 +368,14 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
         // Only a sidecar withdraws its request, so nothing cancels this token.
         withdrawn: &CancellationToken::new(),
     };
-    let acquire = diagnosis::with_diagnosis(globals, Box::pin(args.acquire(caller, &mut context)));
-    let (lock, caller, build) = match setup.children.reap_during(acquire).await {
-        Ok(acquired) => acquired,
+    let acquire =
+        diagnosis::with_diagnosis(globals, Box::pin(args.acquire(&mut caller, &mut context)));
+    let lock = match setup.children.reap_during(acquire).await {
+        Ok(lock) => lock,
         Err(error) => return Err(args.exit_without_lock(&client, error).await),
     };
     let acquired_at = since_boot();
     globals.warn_of_dev_cluster(&client);
-    // `--give-way newer` stops the command when a higher build number waits for the lock, so it
-    // needs the grant's number. Below feature level 8, the grant may have none.
-    args.options.build = build;
     let stop_before = args.fit_stop_before(stop_before, lock.leases());
 
     // Until the command has started, a failure gives up everything that was acquired.

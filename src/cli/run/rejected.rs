@@ -4,11 +4,9 @@ use std::fmt::Write as _;
 
 use oarlock_client::Client;
 use oarlock_client::stream::Cause;
-use oarlock_client::wire::{Problem, ProblemExtensions};
+use oarlock_client::wire::Problem;
 
 use crate::cli::CliError;
-use crate::cli::cluster::legacy_builds::{self, UNKNOWN_PIPELINE};
-use crate::cli::cluster::lock_request::LockRequest;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::{NOT_DONE, RETRY_LATER, UNKNOWN, is_kept};
 use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, RunArgs, SUPERSEDED, skip};
@@ -21,21 +19,16 @@ impl RunArgs {
         // done it. The rejection describes one lock, but another lock may block every client,
         // because it is frozen or was left locked by `--on-failure keep`.
         if self.if_held == IfHeld::Skip
-            && !self.is_frozen_or_kept(&error.extensions)
             && let Some(problem) = error.problem.as_deref()
-            && is_job_done_elsewhere(client, problem, &error.extensions).await
+            && !self.is_frozen_or_kept(problem)
+            && is_job_done_elsewhere(client, problem).await
         {
             return self.skipped(&skip::describe_holder(client, problem).await);
         }
 
         // A request is superseded if one with a higher build number (`--ci`, `--build`) was granted
-        // the lock or waits for it, which may be a reason to skip. Below feature level 8, the CLI
-        // may have found that build itself, and sets only `newer_build`. If the build may belong to
-        // another pipeline, `fail_unless_outdated` has already set `SUPERSEDED`, and that failure
-        // must not turn into a skip.
-        let is_superseded =
-            error.kind() == Some("superseded") || error.extensions.newer_build.is_some();
-        if is_superseded && error.exit_code != SUPERSEDED {
+        // the lock or waits for it, which may be a reason to skip.
+        if error.kind() == Some("superseded") {
             return self.superseded(client, error).await;
         }
 
@@ -51,33 +44,10 @@ impl RunArgs {
     }
 
     /// Whether so many locks are frozen or kept after a failure that no machine can do this job.
-    fn is_frozen_or_kept(&self, extensions: &ProblemExtensions) -> bool {
+    fn is_frozen_or_kept(&self, problem: &Problem) -> bool {
         let offered = self.names.len() as u64;
-        let usable = offered.saturating_sub(extensions.frozen_or_kept.len() as u64);
-        if usable < self.options.any.unwrap_or(offered) {
-            return true;
-        }
-
-        // Older nodes list only the freezes of one lock, including those that the job bypasses.
-        let has_bypass = self.options.under.is_some() || self.options.override_reason.is_some();
-        !has_bypass && !extensions.freezes.is_empty()
-    }
-
-    /// Fails a `--ci` job that was superseded without having sent its pipeline, unless the newer
-    /// build belongs to that pipeline. A skip would report success although nothing deploys this
-    /// code.
-    pub(super) async fn fail_unless_outdated(
-        &self,
-        client: &Client,
-        request: &LockRequest,
-        error: CliError,
-    ) -> CliError {
-        // An explicit `--if-superseded` applies to every newer build.
-        if self.if_superseded.is_some() || legacy_builds::is_outdated(client, request).await {
-            return error;
-        }
-        let message = format!("{}\n{UNKNOWN_PIPELINE}", error.message);
-        CliError { exit_code: SUPERSEDED, ..error.with_message(message) }
+        let usable = offered.saturating_sub(problem.frozen_or_kept.len() as u64);
+        usable < self.options.any.unwrap_or(offered)
     }
 
     /// Fails or skips a build that a newer one has replaced.
@@ -88,7 +58,8 @@ impl RunArgs {
         }
 
         if let Some(lock) = self.names.first()
-            && let Some(newer_build) = error.extensions.newer_build
+            && let Some(problem) = &error.problem
+            && let Some(newer_build) = problem.newer_build
         {
             return self.skipped(&skip::describe_newer_build(client, lock, newer_build).await);
         }
@@ -98,9 +69,9 @@ impl RunArgs {
 
 /// Adds the frozen or kept locks that the message, which describes one lock, does not mention.
 fn with_other_blocked_locks(error: CliError) -> CliError {
-    let described = error.problem.as_ref().and_then(|problem| problem.lock.as_ref());
+    let Some(problem) = &error.problem else { return error };
     let mut message = error.message.clone();
-    for lock in error.extensions.frozen_or_kept.iter().filter(|lock| Some(*lock) != described) {
+    for lock in problem.frozen_or_kept.iter().filter(|lock| Some(*lock) != problem.lock.as_ref()) {
         let _ = write!(message, "\n{} is frozen, or kept after a failure", escape_line(lock));
     }
     error.with_message(message)
@@ -108,11 +79,7 @@ fn with_other_blocked_locks(error: CliError) -> CliError {
 
 /// Whether a rejection shows that another client is doing the job or has just done it, which is the
 /// condition for `--if-held skip`.
-async fn is_job_done_elsewhere(
-    client: &Client,
-    problem: &Problem,
-    extensions: &ProblemExtensions,
-) -> bool {
+async fn is_job_done_elsewhere(client: &Client, problem: &Problem) -> bool {
     let is_held = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
     if !is_held || is_kept(problem) {
         return false;
@@ -127,5 +94,5 @@ async fn is_job_done_elsewhere(
 
     // A lock-delay follows a holder that was lost. A minimum hold time is reported with the same
     // cause, but follows a holder that has finished.
-    extensions.in_shortest_hold || skip::is_in_minimum_hold(client, problem).await
+    problem.in_shortest_hold || skip::is_in_minimum_hold(client, problem).await
 }

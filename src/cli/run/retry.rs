@@ -66,7 +66,7 @@ impl<'a> Retrier<'a> {
     }
 
     /// Waits between two attempts. Returns false if a termination signal has arrived.
-    pub(super) async fn pause(&mut self) -> bool {
+    async fn pause(&mut self) -> bool {
         if self.signal.is_none() {
             tokio::select! {
                 () = sleep(BACKOFF) => {}
@@ -80,12 +80,11 @@ impl<'a> Retrier<'a> {
 /// Whether a later attempt may succeed.
 fn is_temporary(error: &ClientError) -> bool {
     match error {
-        _ if error.is_cluster_replaced() => false,
         // A quota may have room later.
         ClientError::Refused(problem) => matches!(problem.status, 408 | 429),
         // An expired ID token still renews the lease, so the retries would never end.
         ClientError::Unreachable(_) => !error.is_id_token_expired(),
         ClientError::Unknown(_) => true,
-        ClientError::Insecure(_) | ClientError::Protocol(_) => false,
+        _ => false,
     }
 }

@@ -40,11 +40,11 @@ use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 pub(super) async fn campaign(
     globals: &GlobalArgs,
     args: &RunArgs,
-    caller: Caller,
+    mut caller: Caller,
     stop_before: Duration,
     probe: &Probe,
 ) -> CliError {
-    let client = globals.client().bound_to_cluster();
+    let client = globals.client();
     let readiness = &args.probe.readiness;
     let mut signals = Signals::register(&FORWARDED_SIGNALS);
     loop {
@@ -70,13 +70,13 @@ pub(super) async fn campaign(
             probe,
             withdrawn: &withdrawn,
         };
-        let acquire = Box::pin(args.acquire(caller.clone(), &mut context));
+        let acquire = Box::pin(args.acquire(&mut caller, &mut context));
         let result = tokio::select! {
             result = diagnosis::with_diagnosis(globals, acquire) => result,
             never = withdraw_on_failure(readiness, &withdrawn) => never,
         };
         let lock = match result {
-            Ok((lock, ..)) => lock,
+            Ok(lock) => lock,
             // Queue again once the application has recovered, unless a signal arrived as well.
             Err(error) if withdrawn.is_cancelled() && error.signal.is_none() => continue,
             Err(error) => return args.exit_without_lock(&client, error).await,

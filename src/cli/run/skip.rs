@@ -72,7 +72,7 @@ pub(super) fn describe_tick(rejection: &Problem, tick: &Tick) -> String {
 }
 
 /// Whether a lock is closed only because a client that did the work released it within its minimum
-/// hold time. A `wait-timeout` does not say so, nor does any rejection from release 0.2.0.
+/// hold time. A `wait-timeout` does not say so.
 pub(super) async fn is_in_minimum_hold(client: &Client, rejection: &Problem) -> bool {
     let Some(lock) = &rejection.lock else { return false };
     if !matches!(rejection.kind.as_str(), "lock-held" | "wait-timeout") {
@@ -80,7 +80,7 @@ pub(super) async fn is_in_minimum_hold(client: &Client, rejection: &Problem) -> 
     }
 
     // If the lock cannot be read, there is no evidence that the work was done.
-    client.inspect_all(lock, LINEARIZABLE).await.is_ok_and(|inspected| inspected.in_shortest_hold)
+    client.inspect(lock, LINEARIZABLE).await.is_ok_and(|inspected| inspected.in_shortest_hold)
 }
 
 /// Describes the client that holds a lock, or that released it within its minimum hold time.

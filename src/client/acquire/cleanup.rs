@@ -18,9 +18,9 @@ use tokio::sync::watch;
 
 use crate::acquire::cluster_wait::{Queued, SHORTEST_WAIT_MS};
 use crate::acquire::id_source::IdSource;
-use crate::acquire::route::{Route, acquire_by_route};
+use crate::acquire::route::acquire_by_route;
 use crate::client::Client;
-use crate::error::{AcquireError, ClientError};
+use crate::error::ClientError;
 use crate::wire::{AcquireManyRequest, WithTerms};
 
 /// Counts one background cleanup of the client, such as the release of a dropped lock guard, as in
@@ -76,10 +76,7 @@ impl Client {
 type QueuedLeases = BTreeMap<String, String>;
 
 fn record_lease_id(queued_leases: &mut QueuedLeases, queued: &Queued) {
-    // Nodes of the first release do not send the lease id.
-    if let Some(lease_id) = &queued.lease_id {
-        queued_leases.insert(queued.place.lock.clone(), lease_id.clone());
-    }
+    queued_leases.insert(queued.place.lock.clone(), queued.lease_id.clone());
 }
 
 /// An acquire whose outcome the caller has not received. Dropping it leaves the queues and releases
@@ -88,24 +85,18 @@ pub(crate) struct PendingAcquire<'a, F: Fn() -> WithTerms<AcquireManyRequest>> {
     client: Cow<'a, Client>,
     /// Copies the request. Only a cleanup calls it, so a successful acquire needs no copy.
     copy_request: F,
-    route: Route,
     queued_leases: Mutex<QueuedLeases>,
     is_disarmed: bool,
 }
 
 impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
-    pub(crate) fn new(
-        client: &'a Client,
-        id_source: IdSource,
-        route: Route,
-        copy_request: F,
-    ) -> Self {
+    pub(crate) fn new(client: &'a Client, id_source: IdSource, copy_request: F) -> Self {
         // An application that supplied the id may retry, so its request is never cleaned up. A
         // persistent lease may stem from an earlier request, so it must not be released.
         let is_disarmed = matches!(id_source, IdSource::Application | IdSource::Holder);
         let client =
             if is_disarmed { Cow::Borrowed(client) } else { Cow::Owned(client.tracking_copies()) };
-        Self { client, copy_request, route, queued_leases: Mutex::default(), is_disarmed }
+        Self { client, copy_request, queued_leases: Mutex::default(), is_disarmed }
     }
 
     /// The client that must send the acquire, so that the cleanup knows of its copies.
@@ -130,10 +121,9 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
     }
 
     /// Records an error. The cleanup stays enabled only if the locks may have been granted.
-    pub(crate) fn record_error(&mut self, failure: &AcquireError) {
+    pub(crate) fn record_error(&mut self, error: &ClientError) {
         // A response that the client could not decode may have been a grant.
-        let may_be_granted =
-            matches!(failure.error, ClientError::Unknown(_) | ClientError::Protocol(_));
+        let may_be_granted = matches!(error, ClientError::Unknown(_) | ClientError::Protocol(_));
         if may_be_granted {
             self.client.copies.record_unresolved();
         } else {
@@ -151,8 +141,7 @@ impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for PendingAcquire<'_, F> {
         let queued_leases = self.queued_leases.get_mut().unwrap_or_else(PoisonError::into_inner);
         let queued_leases = std::mem::take(queued_leases);
         let request = (self.copy_request)();
-        let cleanup =
-            cancel_acquire(self.client.after_acquire(), request, self.route, queued_leases);
+        let cleanup = cancel_acquire(self.client.after_acquire(), request, queued_leases);
         self.client.spawn_cleanup(cleanup);
     }
 }
@@ -161,7 +150,6 @@ impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for PendingAcquire<'_, F> {
 async fn cancel_acquire(
     client: Client,
     request: WithTerms<AcquireManyRequest>,
-    route: Route,
     queued_leases: QueuedLeases,
 ) {
     // With `any`, a lock may be granted under the lease id that was queued for another lock.
@@ -170,7 +158,7 @@ async fn cancel_acquire(
     let lease_ids = if has_all_lease_ids {
         queued_leases.into_values().collect()
     } else {
-        find_lease_ids(&client, request, route, queued_leases).await
+        find_lease_ids(&client, request, queued_leases).await
     };
 
     for lease_id in lease_ids {
@@ -181,12 +169,10 @@ async fn cancel_acquire(
 
 /// Sends a cancelled acquire again to learn its lease ids. A retry with the same request id returns
 /// the leases of the original request. `queued_leases` has the ids that its `queued` events have
-/// already reported, by lock name. `route` must select the same API path as the original did, or
-/// the cluster sees a different request with a reused id.
+/// already reported, by lock name.
 async fn find_lease_ids(
     client: &Client,
     mut request: WithTerms<AcquireManyRequest>,
-    route: Route,
     queued_leases: QueuedLeases,
 ) -> Vec<String> {
     // Each retry needs a connection, and thousands of acquires may be cancelled at once.
@@ -200,7 +186,7 @@ async fn find_lease_ids(
     let lock_count = request.request.locks.len();
     let (sender, mut receiver) = watch::channel(queued_leases);
     let on_queued = |queued| sender.send_modify(|leases| record_lease_id(leases, &queued));
-    let retry = acquire_by_route(client, &request, IdSource::Cleanup, route, on_queued);
+    let retry = acquire_by_route(client, &request, IdSource::Cleanup, on_queued);
 
     tokio::select! {
         result = retry => match result {

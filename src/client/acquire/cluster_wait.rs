@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use oarlock_core::limits::WAIT_MS_MAX;
 use oarlock_core::timing::{CLIENT_GRACE_MS, HEDGE_DELAY, LONG_WAIT_MS, WAIT_IDLE_TIMEOUT};
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -44,17 +44,17 @@ pub(crate) const SHORTEST_WAIT_MS: u64 = 1;
 
 /// The progress that the client reports to the application while an acquire waits for a lock: its
 /// queue position and what blocks it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Queued {
     /// The queue position, and the reason for the wait.
+    #[serde(flatten)]
     pub place: Place,
     /// Pass this id to [`Client::release`] to leave the queue, or to release the lock if it was
-    /// granted meanwhile. Nodes of the first release do not send it.
-    pub lease_id: Option<String>,
-    /// The freezes that cover the lock, the widest first. `None` from nodes up to release 0.2.0,
-    /// which do not send them.
-    pub freezes: Option<Vec<Freeze>>,
+    /// granted meanwhile.
+    pub lease_id: String,
+    /// The freezes that cover the lock, the widest first.
+    pub freezes: Vec<Freeze>,
 }
 
 impl fmt::Debug for Queued {
@@ -76,38 +76,10 @@ enum WaitStart {
 impl Client {
     /// Sends an acquire, which waits in the cluster's queue if it has a wait.
     ///
-    /// Until all nodes are upgraded to feature level 7, a wait ends with `wait-timeout` after an
-    /// hour (`WAIT_MS_MAX`). New nodes shorten a longer wait themselves. Old nodes reject it, so it
-    /// is shortened here and sent again.
+    /// It is sent again with another identity (token or certificate) if the nodes reject the current
+    /// one. Unlike other requests, a queued acquire also waits for such an identity, because giving
+    /// up would cost its queue position.
     pub(crate) async fn acquire_in_cluster(
-        &self,
-        path: &str,
-        body: Bytes,
-        wait: Duration,
-        on_queued: OnQueued<'_>,
-        id_source: IdSource,
-    ) -> Result<RawResponse, ClientError> {
-        let (status, response_body) =
-            self.acquire_with_reauth(path, body.clone(), wait, on_queued, id_source).await?;
-
-        // Retry only if the rejection suggests an old cluster. A current one accepts long waits, so
-        // its `bad-request` has another cause.
-        let may_be_too_long = status == StatusCode::BAD_REQUEST
-            && ms(wait) > WAIT_MS_MAX
-            && response_error(status, &response_body).may_be_unsupported();
-        if !may_be_too_long {
-            return Ok((status, response_body));
-        }
-
-        let shortened_body = with_wait(&body, WAIT_MS_MAX)?;
-        let hour = Duration::from_millis(WAIT_MS_MAX);
-        Box::pin(self.acquire_with_reauth(path, shortened_body, hour, on_queued, id_source)).await
-    }
-
-    /// Sends an acquire, and sends it again with another identity (token or certificate) if the
-    /// nodes reject the current one. Unlike other requests, a queued acquire also waits for such an
-    /// identity, because giving up would cost its queue position.
-    async fn acquire_with_reauth(
         &self,
         path: &str,
         mut body: Bytes,
@@ -223,7 +195,6 @@ impl Client {
         request.wait_ends_at = end_of_wait(wait);
         hedge_config.wait_ends_at = request.wait_ends_at;
         let mut attempt_log = self.attempt_log();
-        attempt_log.replaces_wait = id_source == IdSource::Resend;
 
         // A brief wait lasts only as long as the node allows on the multiplexed connection. It
         // helps only if the lock is free soon. That is unlikely after a long wait, and for a retry,
@@ -364,14 +335,7 @@ impl Client {
             // If the caller cancels the acquire before the last event, it may be queued or granted.
             // The log reports that when it is dropped, so the flag is set while the stream is read.
             let was_ambiguous = std::mem::replace(&mut attempt_log.is_ambiguous, true);
-            let waiting = timeout_at(deadline, last_event(&mut events, on_queued));
-            let wait_end = tokio::select! {
-                biased;
-                reason = connection.binding.ended() => {
-                    return Err(attempt_log.error_with(reason.to_owned()));
-                }
-                wait_end = waiting => wait_end,
-            };
+            let wait_end = timeout_at(deadline, last_event(&mut events, on_queued)).await;
             let result = match wait_end {
                 Ok(result) => result.and_then(|response| self.classify(response)),
                 Err(_elapsed) => {
@@ -408,7 +372,7 @@ impl Client {
                 }
                 // `Busy` is a 429: a limit is reached. Returning it tells the caller that nothing
                 // was applied, so it is final only if no earlier attempt can be queued.
-                Err(AttemptError::Busy((status, body))) if attempt_log.is_quota_final() => {
+                Err(AttemptError::Busy((status, body))) if !attempt_log.is_ambiguous => {
                     return Err(response_error(status, &body));
                 }
                 Err(error @ (AttemptError::Busy(_) | AttemptError::Foreign { .. })) => {
@@ -554,13 +518,8 @@ fn rejection_response(json: String) -> Result<RawResponse, AttemptError> {
 
 /// Passes the data of a `queued` event to the application.
 fn report_position(json: &str, on_queued: OnQueued<'_>) {
-    let data: Value = serde_json::from_str(json).unwrap_or_default();
-    // Older nodes send neither of these fields.
-    let lease_id = data["lease_id"].as_str().map(str::to_owned);
-    let freezes = serde_json::from_value(data["freezes"].clone()).ok();
-
     // A position is only information, so an unreadable one does not end the wait.
-    if let Ok(place) = serde_json::from_value(data) {
-        on_queued(Queued { place, lease_id, freezes });
+    if let Ok(queued) = serde_json::from_str(json) {
+        on_queued(queued);
     }
 }

@@ -20,8 +20,6 @@ pub(crate) enum IdSource {
     Application,
     /// That of a cancelled acquire, which is sent again to learn its lease ids.
     Cleanup,
-    /// Generated to continue a named holder's wait, whose connection has just been closed.
-    Resend,
 }
 
 impl IdSource {
@@ -38,9 +36,7 @@ impl IdSource {
     pub(crate) fn lease_deadline(self, sent_at: Duration, lease: &Lease) -> Trust {
         match self {
             Self::Generated => Trust::of_grant(sent_at, lease),
-            Self::Holder | Self::Application | Self::Cleanup | Self::Resend => {
-                Trust::of_retry(sent_at, lease)
-            }
+            Self::Holder | Self::Application | Self::Cleanup => Trust::of_retry(sent_at, lease),
         }
     }
 }
@@ -59,8 +55,7 @@ mod tests {
         let ttl_ends_at = Some(sent_at + Duration::from_secs(10));
 
         assert!(IdSource::Generated.lease_deadline(sent_at, &lease).until() > ttl_ends_at);
-        for source in [IdSource::Holder, IdSource::Application, IdSource::Cleanup, IdSource::Resend]
-        {
+        for source in [IdSource::Holder, IdSource::Application, IdSource::Cleanup] {
             assert!(source.lease_deadline(sent_at, &lease).until() < ttl_ends_at, "{source:?}");
         }
     }

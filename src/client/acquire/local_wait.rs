@@ -70,7 +70,6 @@ impl Client {
         on_queued: OnQueued<'_>,
     ) -> Result<TimedResponse, ClientError> {
         let EncodedAcquire { path, mut body, mut wait, id_source, key } = acquire;
-        let client = self.bound();
 
         // A request without a wait is brief, and the cleanup of a cancelled acquire has its own
         // limit.
@@ -84,7 +83,7 @@ impl Client {
             && ticket.action() != Some(WaitAction::Connect)
         {
             let deadline = deadline_after(wait);
-            match Box::pin(client.wait_locally(path, &body, ticket, deadline)).await? {
+            match Box::pin(self.wait_locally(path, &body, ticket, deadline)).await? {
                 LocalOutcome::Finished(response) => return Ok(response),
                 LocalOutcome::Connected { is_ambiguous } => was_ambiguous = is_ambiguous,
             }
@@ -96,7 +95,7 @@ impl Client {
         }
 
         let sent_at = since_boot();
-        match client.acquire_in_cluster(path, body, wait, on_queued, id_source).await {
+        match self.acquire_in_cluster(path, body, wait, on_queued, id_source).await {
             Ok(response) => Ok((response, sent_at)),
             Err(error) if was_ambiguous => Err(error.after_ambiguous_attempt()),
             Err(error) => Err(error),

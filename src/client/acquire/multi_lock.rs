@@ -8,71 +8,27 @@ use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::acquire::local_wait::EncodedAcquire;
-use crate::acquire::route::{Route, acquire_by_route};
+use crate::acquire::route::acquire_by_route;
 use crate::acquire::self_conflict::explain_self_conflict;
 use crate::acquire::validation::check_acquire_many;
 use crate::client::Client;
-use crate::error::{AcquireError, ClientError};
+use crate::error::ClientError;
 use crate::lease_deadline::Trust;
-use crate::request::json::{decode_at, encode};
-use crate::wire::{AcquireManyRequest, Leases, Terms, WithTerms};
+use crate::request::json::{decode, encode};
+use crate::wire::{AcquireManyRequest, Leases, WithTerms};
 
 impl Client {
-    /// Acquires all of the locks or none, waiting for up to the request's `wait_ms`. Generates a
-    /// request id if there is none, like [`Client::acquire`]. The returned deadline is the earliest
-    /// of all leases.
-    pub async fn acquire_many(
-        &self,
-        request: AcquireManyRequest,
-    ) -> Result<(Leases, Trust), ClientError> {
-        self.acquire_many_observed(request, |_| {}).await
-    }
-
-    /// Like [`Client::acquire_many`], but calls `on_queued` with each new position in each queue.
-    /// Releasing one of the leases cancels the entire wait.
-    pub async fn acquire_many_observed(
-        &self,
-        request: AcquireManyRequest,
-        on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), ClientError> {
-        let request = WithTerms { request, terms: Terms::default() };
-        self.acquire_with_terms(request, on_queued).await
-    }
-
-    /// Like [`Client::acquire_many_observed`], with additional options ([`Terms`]) such as a build
-    /// number. A request for any one of its locks returns one lease.
-    pub async fn acquire_with_terms(
-        &self,
-        request: WithTerms<AcquireManyRequest>,
-        on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), ClientError> {
-        Ok(self.acquire_by(Route::MultiLock, request, on_queued).await?)
-    }
-
-    /// Acquires one or more locks with any options, and calls `on_queued` with each new queue
-    /// position. The error includes all fields of a rejection, such as the freezes that cover the
-    /// lock.
+    /// Acquires all of the locks or none, with any options, and calls `on_queued` with each new
+    /// position in each queue. A wait of less than 200 ms may report none. Returns the leases and the
+    /// earliest of their local deadlines. A request for any one of its locks returns one lease.
     ///
-    /// A request for one lock without [`Terms`] is sent like [`Client::acquire`], and any other
-    /// like [`Client::acquire_with_terms`]. A retry with the same request id must use the same
-    /// form.
+    /// Request ids and cancellation work as in [`Client::acquire`]. Releasing one of the leases
+    /// cancels the entire wait.
     pub async fn acquire_locks(
         &self,
-        request: WithTerms<AcquireManyRequest>,
-        on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), AcquireError> {
-        self.acquire_by(Route::PreferSingleLock, request, on_queued).await
-    }
-
-    /// Sends an acquire, and cleans up in the background if the caller does not get its outcome.
-    /// Returns the leases, and the local deadline until which the client may assume that it holds
-    /// all of them.
-    async fn acquire_by(
-        &self,
-        route: Route,
         mut request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), AcquireError> {
+    ) -> Result<(Leases, Trust), ClientError> {
         let mut id_source = IdSource::of(&mut request.request.request_id);
 
         // The grace period keeps the request queued while the client reconnects to another node.
@@ -85,7 +41,7 @@ impl Client {
         }
 
         // A success or a definite failure disarms `pending`.
-        let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
+        let mut pending = PendingAcquire::new(self, id_source, || request.clone());
         if request.terms.once.is_some() {
             // `once` grants the lock once per tick of a scheduled job. A release would record a
             // successful run, although the job has not started.
@@ -95,8 +51,7 @@ impl Client {
             pending.record_queued(&queued);
             on_queued(queued);
         };
-        let result =
-            acquire_by_route(pending.client(), &request, id_source, route, on_queued).await;
+        let result = acquire_by_route(pending.client(), &request, id_source, on_queued).await;
 
         match &result {
             Ok(_) => pending.disarm(),
@@ -112,7 +67,7 @@ impl Client {
         request: &WithTerms<AcquireManyRequest>,
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), AcquireError> {
+    ) -> Result<(Leases, Trust), ClientError> {
         check_acquire_many(&request.request).map_err(ClientError::Refused)?;
 
         let acquire = EncodedAcquire {
@@ -122,10 +77,8 @@ impl Client {
             id_source,
             key: self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str())),
         };
-        let client = self.requiring_level(request.terms.required_level());
-        let ((status, body), sent_at) = client.send_acquire(acquire, &mut on_queued).await?;
-        let granted: Leases = decode_at(client.required_level, status, &body)
-            .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
+        let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
+        let granted: Leases = decode(status, &body).map_err(explain_self_conflict)?;
 
         // A short TTL makes later renewals try another node sooner.
         for lease in &granted.leases {
@@ -140,7 +93,7 @@ impl Client {
 
         // The caller needs all locks, so it can rely on them only until the first one expires.
         let Some(earliest_deadline) = deadlines.reduce(Trust::earlier_of) else {
-            return Err(ClientError::Protocol("the grant contains no lease".to_owned()).into());
+            return Err(ClientError::Protocol("the grant contains no lease".to_owned()));
         };
         Ok((granted, earliest_deadline))
     }

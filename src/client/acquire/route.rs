@@ -4,28 +4,18 @@
 use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::client::Client;
-use crate::error::AcquireError;
+use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Leases, Terms, WithTerms};
 
-/// Selects the endpoint of an acquire. Retries must use the same one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route {
-    /// Use the single-lock endpoint for one lock without [`Terms`].
-    PreferSingleLock,
-    MultiLock,
-}
-
-/// Sends an acquire to the endpoint that `route` selects.
+/// Sends an acquire to the endpoint for its form. Retries must have the same form.
 pub(crate) async fn acquire_by_route(
     client: &Client,
     request: &WithTerms<AcquireManyRequest>,
     id_source: IdSource,
-    route: Route,
     on_queued: impl FnMut(Queued) + Send,
-) -> Result<(Leases, Trust), AcquireError> {
-    if route == Route::PreferSingleLock
-        && request.terms == Terms::default()
+) -> Result<(Leases, Trust), ClientError> {
+    if request.terms == Terms::default()
         && let [claim] = request.request.locks.as_slice()
     {
         let single_request = to_single_lock(claim, &request.request);

@@ -9,12 +9,12 @@ use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::acquire::local_wait::EncodedAcquire;
-use crate::acquire::route::{Route, to_multi_lock};
+use crate::acquire::route::to_multi_lock;
 use crate::acquire::self_conflict::explain_self_conflict;
 use crate::acquire::validation::check_acquire;
 use crate::api::locks::lock_path;
 use crate::client::Client;
-use crate::error::{AcquireError, ClientError};
+use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::request::json::{decode, encode};
 use crate::wire::{AcquireRequest, Lease};
@@ -32,38 +32,22 @@ impl Client {
     ///
     /// With a generated id, dropping this future leaves the queue and releases any grant in a
     /// background task. The same happens after [`ClientError::Unknown`].
+    ///
+    /// `grace_ms` defaults to 20 s, so that the queue position survives a hung node. For several
+    /// locks, for options such as a build number, and to see the queue position, use
+    /// [`Client::acquire_locks`].
     pub async fn acquire(
         &self,
         name: &str,
-        request: AcquireRequest,
-    ) -> Result<(Lease, Trust), ClientError> {
-        self.acquire_observed(name, request, |_| {}).await
-    }
-
-    /// Like [`Client::acquire`], but calls `on_queued` with each new queue position. A wait of less
-    /// than 200 ms may report none. `grace_ms` defaults to 20 s, so that the queue position
-    /// survives a hung node.
-    ///
-    /// Returns the lease, and the local deadline until which the client may assume that it holds
-    /// the lock.
-    pub async fn acquire_observed(
-        &self,
-        name: &str,
         mut request: AcquireRequest,
-        mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), ClientError> {
         let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
         // `pending` takes the multi-lock form, and the route leads back to the single-lock
         // endpoint.
-        let mut pending = PendingAcquire::new(self, id_source, Route::PreferSingleLock, || {
-            to_multi_lock(name, &request)
-        });
-        let on_queued = |queued: Queued| {
-            pending.record_queued(&queued);
-            on_queued(queued);
-        };
+        let mut pending = PendingAcquire::new(self, id_source, || to_multi_lock(name, &request));
+        let on_queued = |queued: Queued| pending.record_queued(&queued);
 
         let result = pending.client().acquire_one(name, &request, id_source, on_queued).await;
 
@@ -71,7 +55,7 @@ impl Client {
             Ok(_) => pending.disarm(),
             Err(failure) => pending.record_error(failure),
         }
-        Ok(result?)
+        result
     }
 
     /// Sends a request that has a request id. Returns the lease, and the local deadline until which
@@ -82,7 +66,7 @@ impl Client {
         request: &AcquireRequest,
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Lease, Trust), AcquireError> {
+    ) -> Result<(Lease, Trust), ClientError> {
         check_acquire(name, request).map_err(ClientError::Refused)?;
 
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
@@ -92,8 +76,7 @@ impl Client {
         let key = self.lock_key([name]);
         let acquire = EncodedAcquire { path: &path, body: encode(request)?, wait, id_source, key };
         let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
-        let lease: Lease = decode(status, &body)
-            .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
+        let lease: Lease = decode(status, &body).map_err(explain_self_conflict)?;
 
         // A short TTL makes later renewals try another node sooner.
         self.observe_ttl(lease.ttl_ms);

@@ -2,7 +2,7 @@
 //!
 //! The checks use the server's own types, and return the problem that a node would return. An
 //! application therefore gets the same error from a cluster and from the in-memory fake. Durations
-//! are left to the node, because their limits depend on other options and on the feature level.
+//! are left to the node, because their limits depend on other options.
 
 use oarlock_core::command::RESULT_KEY;
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};

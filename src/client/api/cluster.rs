@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::json::encode;
-use crate::wire::{Cluster, Diagnostics, Leader, LeaderRequest, Level, Stoppages};
+use crate::wire::{Cluster, Leader, LeaderRequest, Level, Stoppages};
 
 impl Client {
     /// Returns the cluster status as seen by the responding node.
@@ -19,53 +19,6 @@ impl Client {
     /// node.
     pub async fn level(&self) -> Result<Level, ClientError> {
         self.get("/v1/cluster/level").await
-    }
-
-    /// Returns the ids of the members that the responding node cannot reach. Followers of older
-    /// releases do not track this, and report none.
-    pub async fn silent_members(&self) -> Result<Vec<u64>, ClientError> {
-        /// The part of the `GET /v1/cluster` response that lists the IDs of unreachable members.
-        #[derive(serde::Deserialize)]
-        struct Reachability {
-            #[serde(default)]
-            silent: Vec<u64>,
-        }
-
-        let reachability: Reachability = self.get("/v1/cluster").await?;
-        Ok(reachability.silent)
-    }
-
-    /// Returns what the responding node has recently observed about the cluster's health. Returns
-    /// `None` if it runs a release before 0.5.0.
-    pub async fn diagnostics(&self) -> Result<Option<Diagnostics>, ClientError> {
-        /// The part of the `GET /v1/cluster` response that has the diagnostics.
-        #[derive(serde::Deserialize)]
-        struct Status {
-            diagnostics: Option<Diagnostics>,
-        }
-
-        let status: Status = self.get("/v1/cluster").await?;
-        Ok(status.diagnostics)
-    }
-
-    /// Returns the results of [`Client::cluster`], [`Client::silent_members`] and
-    /// [`Client::diagnostics`] from one response. Separate requests may reach different nodes.
-    #[doc(hidden)]
-    pub async fn cluster_with_details(
-        &self,
-    ) -> Result<(Cluster, Vec<u64>, Option<Diagnostics>), ClientError> {
-        /// The whole response of `GET /v1/cluster`. [`Cluster`] cannot gain a field.
-        #[derive(serde::Deserialize)]
-        struct Response {
-            #[serde(flatten)]
-            cluster: Cluster,
-            #[serde(default)]
-            silent: Vec<u64>,
-            diagnostics: Option<Diagnostics>,
-        }
-
-        let Response { cluster, silent, diagnostics } = self.get("/v1/cluster").await?;
-        Ok((cluster, silent, diagnostics))
     }
 
     /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.

@@ -12,7 +12,7 @@ use crate::net::url::QUERY;
 use crate::request::api_request::RetryPolicy;
 use crate::request::id::request_id;
 use crate::request::json::encode;
-use crate::wire::{EditLeaseRequest, HandOverRequest, Lease, Released, Terms, Wanted, WithTerms};
+use crate::wire::{EditLeaseRequest, HandOverRequest, Lease, Released, Wanted, WithTerms};
 
 impl Client {
     /// Renews a lease, and returns it with its new local deadline.
@@ -64,33 +64,15 @@ impl Client {
 
     /// Hands a held lease over to another owner: the lock is never free in between, the old lease
     /// ends, and the new one has an id and a token of its own.
+    ///
+    /// Of the [`Terms`](crate::wire::Terms), only `holder` and `ttl_scope` apply. With `holder`, that
+    /// [named holder](Client::holder) receives the new lease, and `ttl_ms` is the holder's TTL.
     pub async fn hand_over(
         &self,
         lease_id: &str,
-        request: HandOverRequest,
+        request: impl Into<WithTerms<HandOverRequest>>,
     ) -> Result<(Lease, Trust), ClientError> {
-        self.hand_over_to(lease_id, None, request).await
-    }
-
-    /// Like [`Client::hand_over`]. If `holder` is given, that [named holder](Client::holder)
-    /// receives the new lease, and `ttl_ms` is the holder's TTL.
-    pub async fn hand_over_to(
-        &self,
-        lease_id: &str,
-        holder: Option<&str>,
-        request: HandOverRequest,
-    ) -> Result<(Lease, Trust), ClientError> {
-        let mut request = WithTerms { request, terms: Terms::default() };
-        request.terms.holder = holder.map(str::to_owned);
-        self.hand_over_with_terms(lease_id, request).await
-    }
-
-    /// Like [`Client::hand_over_to`]. Of the [`Terms`], only `holder` and `ttl_scope` apply.
-    pub async fn hand_over_with_terms(
-        &self,
-        lease_id: &str,
-        mut request: WithTerms<HandOverRequest>,
-    ) -> Result<(Lease, Trust), ClientError> {
+        let mut request = request.into();
         // With a request id, a retry returns the same new lease although the old one has ended.
         request.request.request_id.get_or_insert_with(request_id);
 

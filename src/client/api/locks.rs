@@ -10,9 +10,33 @@ use crate::net::url::{PATH, QUERY, parameter};
 use crate::request::api_request::RetryPolicy;
 use crate::request::json::encode;
 use crate::wire::{
-    AcquireRequest, DryRun, ForceReleased, InspectedLock, ListedLocks, Lock, Locks, Overview,
-    Problem, WithTerms,
+    AcquireRequest, DryRun, ForceReleased, Lock, Locks, Overview, Problem, WithTerms,
 };
+
+/// The options of [`Client::list`]. The default is the first page of a complete, current listing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ListOptions<'a> {
+    /// The most locks in the page. By default, the node decides.
+    pub limit: Option<u32>,
+    /// The [`Locks::cursor`] of the previous page.
+    pub cursor: Option<&'a str>,
+    /// Reads the node's local state, which needs no leader and may be stale.
+    pub stale: bool,
+    /// Succeeds also if the caller may see only some of the locks. [`Locks::only`] then has the
+    /// visible prefixes.
+    pub partial: bool,
+}
+
+/// The options of [`Client::overview`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct OverviewOptions {
+    /// The number of locks to skip.
+    pub skip: Option<u64>,
+    /// The most locks to list. By default, the node decides.
+    pub limit: Option<u32>,
+    /// Adds the last run of each lock, and the free locks that only the history knows.
+    pub runs: bool,
+}
 
 impl Client {
     /// Reports whether a request would be granted now, and what blocks it, without acquiring
@@ -23,77 +47,40 @@ impl Client {
         request: WithTerms<AcquireRequest>,
     ) -> Result<DryRun, ClientError> {
         let path = format!("{}?dry_run=true", lock_path(name));
-        let client = self.requiring_level(request.terms.required_level());
-        client.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await
+        self.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await
     }
 
     /// Returns the state of one lock. With `stale`, reads the node's local state.
     pub async fn inspect(&self, name: &str, stale: bool) -> Result<Lock, ClientError> {
-        self.inspect_all(name, stale).await.map(|inspected| inspected.lock)
-    }
-
-    /// Returns the state of one lock, with its freezes and its latest build number.
-    pub async fn inspect_all(&self, name: &str, stale: bool) -> Result<InspectedLock, ClientError> {
         let query = if stale { "?consistency=stale" } else { "" };
         self.get(&format!("{}{query}", lock_path(name))).await
     }
 
-    /// One page of the locks whose names start with a prefix.
-    pub async fn list(
-        &self,
-        prefix: &str,
-        limit: u32,
-        cursor: Option<&str>,
-    ) -> Result<Locks, ClientError> {
-        require_complete(self.list_visible(prefix, limit, cursor).await?)
+    /// Returns one page of the locks whose names start with a prefix.
+    pub async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Locks, ClientError> {
+        let prefix = utf8_percent_encode(prefix, QUERY);
+        let limit = parameter("limit", options.limit);
+        let consistency = parameter("consistency", options.stale.then_some("stale"));
+        let cursor = options.cursor.map(|cursor| utf8_percent_encode(cursor, QUERY));
+        let cursor = parameter("cursor", cursor);
+
+        let page =
+            self.get(&format!("/v1/locks?prefix={prefix}{limit}{consistency}{cursor}")).await?;
+        if options.partial { Ok(page) } else { require_complete(page) }
     }
 
-    /// Like [`Client::list`], but also succeeds if the caller may see only some of the locks. The
-    /// response lists the visible prefixes.
-    pub async fn list_visible(
-        &self,
-        prefix: &str,
-        limit: u32,
-        cursor: Option<&str>,
-    ) -> Result<ListedLocks, ClientError> {
-        self.get(&listing_path(prefix, &format!("limit={limit}"), cursor)).await
-    }
-
-    /// Like [`Client::list`], but reads the node's local state, which may be stale.
-    pub async fn list_stale(
-        &self,
-        prefix: &str,
-        cursor: Option<&str>,
-    ) -> Result<Locks, ClientError> {
-        require_complete(self.get(&listing_path(prefix, "consistency=stale", cursor)).await?)
-    }
-
-    /// Counts the locks under a prefix, and lists `limit` of them after the first `skip`, longest
-    /// wait first. Reads the local state of the responding node.
+    /// Counts the locks under a prefix, and lists some of them, longest wait first. Reads the local
+    /// state of the responding node.
     pub async fn overview(
         &self,
         prefix: &str,
-        skip: u64,
-        limit: u32,
+        options: OverviewOptions,
     ) -> Result<Overview, ClientError> {
         let prefix = utf8_percent_encode(prefix, QUERY);
-        self.get(&format!("/v1/overview?prefix={prefix}&skip={skip}&limit={limit}")).await
-    }
-
-    /// Like [`Client::overview`], with the last run of each lock, and with the free locks that only
-    /// the history knows. A node before release 0.5.0 reports neither.
-    pub async fn overview_with_runs(
-        &self,
-        prefix: &str,
-        limit: u32,
-    ) -> Result<Overview, ClientError> {
-        let encoded = utf8_percent_encode(prefix, QUERY);
-        match self.get(&format!("/v1/overview?prefix={encoded}&limit={limit}&runs=true")).await {
-            Err(ClientError::Refused(problem)) if problem.kind == "bad-request" => {
-                self.overview(prefix, 0, limit).await
-            }
-            result => result,
-        }
+        let skip = parameter("skip", options.skip);
+        let limit = parameter("limit", options.limit);
+        let runs = parameter("runs", options.runs.then_some(true));
+        self.get(&format!("/v1/overview?prefix={prefix}{skip}{limit}{runs}")).await
     }
 
     /// Force-releases the grant with this token, or all grants for `None`. The lock then stays
@@ -122,7 +109,7 @@ impl Client {
     /// Removes a waiter from the queue of a lock, and a multi-lock waiter from all its queues. Its
     /// client gets the error `waiter-removed`. Requires the `force` permission.
     ///
-    /// `waiter_id` is one of [`InspectedLock::waiter_ids`]. `released` in the result is empty if
+    /// `waiter_id` is one of [`Lock::waiter_ids`]. `released` in the result is empty if
     /// that request no longer waits, for example because it has been granted the lock.
     pub async fn remove_waiter(
         &self,
@@ -139,9 +126,9 @@ impl Client {
 
 /// Rejects a partial listing, which a caller that checks for holders could mistake for a complete
 /// one.
-fn require_complete(listed: ListedLocks) -> Result<Locks, ClientError> {
+fn require_complete(listed: Locks) -> Result<Locks, ClientError> {
     if listed.only.is_empty() {
-        return Ok(listed.page);
+        return Ok(listed);
     }
 
     let prefixes = listed.only.join(", ");
@@ -150,13 +137,6 @@ fn require_complete(listed: ListedLocks) -> Result<Locks, ClientError> {
     );
     let problem = Problem::new("forbidden", "Permission denied", 403, detail);
     Err(ClientError::Refused(Box::new(problem)))
-}
-
-/// The path of a page of locks. `option` is one further query parameter, such as `limit=10`.
-fn listing_path(prefix: &str, option: &str, cursor: Option<&str>) -> String {
-    let prefix = utf8_percent_encode(prefix, QUERY);
-    let cursor = parameter("cursor", cursor.map(|cursor| utf8_percent_encode(cursor, QUERY)));
-    format!("/v1/locks?prefix={prefix}&{option}{cursor}")
 }
 
 pub(crate) fn lock_path(name: &str) -> String {

@@ -15,23 +15,6 @@ impl Client {
         self.get("/v1/members").await
     }
 
-    /// Like [`Client::members`], with the ids of the members that the node cannot reach. Nodes
-    /// before 0.5.0 report none.
-    #[doc(hidden)]
-    pub async fn members_and_silent(&self) -> Result<(Members, Vec<u64>), ClientError> {
-        /// The whole response of `GET /v1/members`. [`Members`] cannot gain a field.
-        #[derive(serde::Deserialize)]
-        struct Response {
-            #[serde(flatten)]
-            members: Members,
-            #[serde(default)]
-            silent: Vec<u64>,
-        }
-
-        let Response { members, silent } = self.get("/v1/members").await?;
-        Ok((members, silent))
-    }
-
     /// Creates a join token for one new node. If the response is lost, the unused token is
     /// harmless.
     pub async fn invite(&self, request: &InvitationRequest) -> Result<Invitation, ClientError> {

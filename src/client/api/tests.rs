@@ -5,16 +5,14 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::ListOptions;
 use crate::auth::identity::Identity;
 use crate::client::Client;
 use crate::config::options::Options;
 use crate::error::ClientError;
 use crate::lock::keep_alive::Loss;
 use crate::net::dns::{finish_lookup, hang_lookup, lookup_problem};
-use crate::wire::{
-    AcquireRequest, FailedLeaseStatus, FailureRequest, ListedLocks, PastGrant, Terms, WithTerms,
-    WorkResult,
-};
+use crate::wire::{AcquireRequest, FailedLeaseStatus, PastGrant, WorkResult};
 
 const GRANT: &str = r#"{"lease_id":"0123456789abcdef0123456789abcdef","lock":"a","mode":"exclusive","owner":"me","token":7,"ttl_ms":1000,"remaining_ms":990,"waited_ms":0,"metadata":{}}"#;
 const AT_QUOTA: &str = r#"{"type":"quota-exceeded","title":"t","status":429,"detail":"too many calls","outcome":"not_done"}"#;
@@ -81,7 +79,10 @@ async fn partial_listing_is_rejected() {
     let answers = vec![(200, part.clone()), (200, part.clone()), (200, part)];
     let (address, _heard) = node(answers).await;
     let client = client(vec![address]);
-    for listed in [client.list("", 1, None).await, client.list_stale("", None).await] {
+    for listed in [
+        client.list("", ListOptions { limit: Some(1), ..ListOptions::default() }).await,
+        client.list("", ListOptions { stale: true, ..ListOptions::default() }).await,
+    ] {
         let refused = listed.expect_err("others may hold the rest");
         assert!(
             matches!(&refused, ClientError::Refused(problem) if problem.status == 403),
@@ -89,7 +90,11 @@ async fn partial_listing_is_rejected() {
         );
     }
     assert_eq!(
-        client.list_visible("", 1, None).await.expect("the visible locks are listed").only,
+        client
+            .list("", ListOptions { limit: Some(1), partial: true, ..ListOptions::default() })
+            .await
+            .expect("the visible locks are listed")
+            .only,
         ["dev/"]
     );
 }
@@ -170,39 +175,6 @@ async fn quota_error_after_ambiguous_attempt_is_unknown() {
     assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
 }
 
-/// Leaves the first wait unanswered, and advances the clock to its resend. Rejects the stream and
-/// the plain request of the resend, like a node that still counts the first wait, and then grants.
-async fn reject_resend_once(listener: TcpListener) {
-    let (mut first_stream, _) = listener.accept().await.expect("a client connects");
-    let first_id = request_id(&read_request(&mut first_stream).await.expect("a request arrives"));
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_mins(55)).await;
-    tokio::time::resume();
-
-    let grant = format!(r#"{{"leases":[{}]}}"#, long_grant().1);
-    let mut rejections = [(429, AT_QUOTA); 2].into_iter();
-    while let Ok((mut stream, _)) = listener.accept().await {
-        if let Some(request) = read_request(&mut stream).await
-            && request_id(&request) != first_id
-        {
-            let (status, body) = rejections.next().unwrap_or((200, grant.as_str()));
-            // The client may have dropped a hedged attempt.
-            let _ = respond(&mut stream, status, body).await;
-        }
-    }
-}
-
-#[tokio::test]
-async fn resent_wait_is_retried_at_a_quota() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-    let address = listener.local_addr().expect("the socket is bound").to_string();
-    let _node = tokio::spawn(reject_resend_once(listener));
-
-    let holder = client(vec![address]).holder("b");
-    let acquiring = holder.acquire("a", Duration::from_mins(15), Duration::from_hours(3));
-    assert_eq!(Box::pin(acquiring).await.expect("the lock is granted").token, 7);
-}
-
 #[tokio::test]
 async fn lock_is_released_after_unreadable_grant() {
     let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
@@ -238,26 +210,14 @@ fn body(request: &str) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn long_wait_is_one_request_and_is_shortened_for_old_node() {
-    let (address, node) = node(vec![(400, BAD_REQUEST.into()), (200, GRANT.into())]).await;
+async fn long_wait_is_one_request() {
+    let (address, node) = node(vec![(200, GRANT.into())]).await;
     let client = client(vec![address]);
     let lock = client.lock("a").ttl(Duration::from_secs(1)).wait(Duration::from_hours(3));
     let acquiring = tokio::spawn(lock.acquire());
     let requests = node.await.expect("the task succeeds");
     acquiring.abort();
     assert!(body(&requests[0])["wait_ms"].as_u64() > Some(2 * 3_600_000), "{requests:?}");
-    assert_eq!(body(&requests[1])["wait_ms"], 3_600_000);
-}
-
-#[tokio::test]
-async fn once_falls_back_to_minimum_hold_on_old_node() {
-    let done = r#"{"type":"lock-held","title":"t","status":409,"detail":"d","outcome":"not_done","in_shortest_hold":true}"#;
-    let (address, node) = node(vec![(400, BAD_REQUEST.into()), (409, done.into())]).await;
-    let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
-    assert!(matches!(result, Ok(None)), "{result:?}");
-    let requests = node.await.expect("the task succeeds");
-    assert_eq!(body(&requests[0])["once"]["period_ms"], 10_000);
-    assert_eq!(body(&requests[1])["min_hold_ms"], 9_000);
 }
 
 /// The body of an error from a cluster at this feature level.
@@ -270,83 +230,20 @@ fn rejection_at_level(kind: &str, status: u16, level: u16) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn invalid_long_wait_is_not_shortened_for_current_cluster() {
-    let invalid = rejection_at_level("bad-request", 400, 7);
-    let (address, _node) = node(vec![invalid, (200, GRANT.into())]).await;
-    let too_long = AcquireRequest { wait_ms: Some(u64::MAX), ..request() };
-    let result = client(vec![address]).acquire("a", too_long).await;
-    assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
-}
-
-#[tokio::test]
-async fn invalid_once_does_not_fall_back_on_current_cluster() {
-    let invalid = rejection_at_level("bad-request", 400, 7);
-    let (address, _node) = node(vec![invalid, (409, TICK_DONE.into())]).await;
+async fn invalid_request_is_not_sent_again_in_another_form() {
+    let (address, _node) = node(vec![(400, BAD_REQUEST.into()), (409, TICK_DONE.into())]).await;
     let result = client(vec![address]).once("a", Duration::ZERO).await;
     assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
 }
 
 #[tokio::test]
-async fn not_upgraded_causes_fallback_only_below_level_7() {
-    for (level, is_same_form) in [(6, false), (7, true)] {
-        let not_upgraded = rejection_at_level("not-upgraded", 503, level);
-        let (address, node) = node(vec![not_upgraded, (409, TICK_DONE.into())]).await;
-        let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
-        assert!(matches!(result, Ok(None)), "{result:?}");
-        let requests = node.await.expect("the node does not panic");
-        assert_eq!(body(&requests[1])["once"].is_object(), is_same_form, "level {level}");
-    }
-}
-
-#[tokio::test]
-async fn rejection_by_client_itself_is_not_unsupported() {
-    let invalid = AcquireRequest { owner: Some(String::new()), ..request() };
-    let error = client(Vec::new()).acquire("a", invalid).await.expect_err("the request is invalid");
-    assert!(matches!(error, ClientError::Refused(_)) && !error.may_be_unsupported(), "{error}");
-}
-
-#[tokio::test]
-async fn failure_report_is_unsupported_only_below_level_8() {
-    let report = FailureRequest::new(vec!["0".to_owned()], WorkResult::Failed, "exit code 3");
-    let unknown_path = (404, BAD_REQUEST.replace("bad-request", "not-found"));
-    for (response, expected) in [
-        (unknown_path, true),
-        (rejection_at_level("not-upgraded", 503, 7), true),
-        (rejection_at_level("bad-request", 400, 8), false),
-    ] {
-        let (address, _node) = node(vec![response.clone(), response]).await;
-        let client = client(vec![address]);
-        let errors =
-            [client.report_failure(&report).await.err(), client.release_kept("a/b").await.err()];
-        for error in errors {
-            let Some(error @ ClientError::Refused(_)) = error else { panic!("{error:?}") };
-            assert_eq!(error.may_be_unsupported(), expected, "{error:?}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn build_is_unsupported_at_level_7_only_with_pipeline() {
-    for (response, pipeline, expected) in [
-        (rejection_at_level("bad-request", 400, 7), None, false),
-        (rejection_at_level("bad-request", 400, 7), Some("deploy"), true),
-        (rejection_at_level("not-upgraded", 503, 7), Some("deploy"), true),
-        (rejection_at_level("bad-request", 400, 8), Some("deploy"), false),
-    ] {
-        let (address, _node) = node(vec![response.clone(), response]).await;
-        let client = client(vec![address]).without_upgrade_wait();
-        let mut lock = client.lock("a").build(7);
-        if let Some(pipeline) = pipeline {
-            lock = lock.pipeline(pipeline);
-        }
-        let error = lock.acquire().await.expect_err("the acquire is rejected");
-        assert_eq!(error.may_be_unsupported(), expected, "{error:?}");
-
-        let terms =
-            Terms { build: Some(7), pipeline: pipeline.map(str::to_owned), ..Terms::default() };
-        let dry_run = client.dry_run("a", WithTerms { request: request(), terms }).await;
-        assert_eq!(dry_run.expect_err("the acquire is rejected").may_be_unsupported(), expected);
-    }
+async fn request_is_repeated_unchanged_until_cluster_is_upgraded() {
+    let not_upgraded = rejection_at_level("not-upgraded", 503, 9);
+    let (address, node) = node(vec![not_upgraded, (409, TICK_DONE.into())]).await;
+    let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
+    assert!(matches!(result, Ok(None)), "{result:?}");
+    let requests = node.await.expect("the node does not panic");
+    assert_eq!(body(&requests[0]), body(&requests[1]));
 }
 
 /// A grant whose first renewal comes long after the end of a test.
@@ -410,22 +307,6 @@ fn result_of_past_grant_follows_its_metadata() {
         assert_eq!(grant.result(), result);
         assert_eq!(serde_json::json!(grant), json);
     }
-}
-
-#[test]
-fn listing_has_lock_delay_of_each_lock_that_reports_one() {
-    let lock = |name: &str| {
-        serde_json::json!({
-            "lock": name, "held": false, "holders": [], "holder_count": 0, "waiters": [],
-            "queue_length": 0, "last_token": 1, "token_ceiling": 1, "revision": 1,
-        })
-    };
-    let mut json = serde_json::json!({ "locks": [lock("a"), lock("b")], "cursor": null });
-    json["locks"][1]["lock_delay_ms"] = 500.into();
-
-    let listed: ListedLocks = serde_json::from_value(json.clone()).expect("the JSON fits the type");
-    assert_eq!(listed.lock_delays_ms, [("b".to_owned(), 500)].into());
-    assert_eq!(serde_json::json!(listed), json);
 }
 
 const RETRY_AFTER_MS: u64 = 100;
@@ -503,27 +384,20 @@ async fn dropped_acquire_is_resent_only_if_a_copy_may_take_effect() {
 
 #[tokio::test]
 async fn dropped_scheduled_start_is_not_cleaned_up() {
-    for is_legacy in [false, true] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-        let client = client(vec![listener.local_addr().expect("the socket is bound").to_string()]);
-        let unanswered_attempt = async {
-            if is_legacy {
-                let (mut stream, _) = listener.accept().await.expect("a client connects");
-                read_request(&mut stream).await.expect("a complete request");
-                respond(&mut stream, 400, BAD_REQUEST).await.expect("the response is sent");
-            }
-            let (mut stream, _) = listener.accept().await.expect("a client connects");
-            read_request(&mut stream).await.expect("a complete request");
-            stream
-        };
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let client = client(vec![listener.local_addr().expect("the socket is bound").to_string()]);
+    let unanswered_attempt = async {
+        let (mut stream, _) = listener.accept().await.expect("a client connects");
+        read_request(&mut stream).await.expect("a complete request");
+        stream
+    };
 
-        let _stream = tokio::select! {
-            biased;
-            result = Box::pin(client.once("a", Duration::from_secs(10))) => panic!("{result:?}"),
-            stream = unanswered_attempt => stream,
-        };
-        assert_eq!(*client.pending_cleanups.borrow(), 0, "legacy: {is_legacy}");
-    }
+    let _stream = tokio::select! {
+        biased;
+        result = Box::pin(client.once("a", Duration::from_secs(10))) => panic!("{result:?}"),
+        stream = unanswered_attempt => stream,
+    };
+    assert_eq!(*client.pending_cleanups.borrow(), 0);
 }
 
 #[tokio::test]

@@ -10,9 +10,8 @@ use crate::net::url::QUERY;
 use crate::request::api_request::RetryPolicy;
 use crate::request::json::encode;
 use crate::wire::{
-    AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, CredentialList,
-    CredentialRequest, FirstTokenRequest, Identities, IdentitiesChanged, IdentitiesRequest,
-    IssuedToken, Usage, WhoAmI,
+    AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, FirstTokenRequest,
+    Identities, IdentitiesChanged, IdentitiesRequest, Usage, WhoAmI,
 };
 
 impl Client {
@@ -21,33 +20,12 @@ impl Client {
         self.get("/v1/tokens").await
     }
 
-    /// Like [`Client::tokens`], but also returns the conditions of the credentials that JWTs prove.
-    pub async fn list_credentials(&self) -> Result<CredentialList, ClientError> {
-        self.get("/v1/tokens").await
-    }
-
-    /// Creates a token. If the response is lost, the token may exist although no client has its
-    /// secret. List the tokens and revoke it in that case.
+    /// Creates a token, or grants permissions to certificates or JWTs. If the response is lost, the
+    /// token may exist although no client has its secret. List the tokens and revoke it in that case.
     pub async fn create_token(
         &self,
         request: &AccessTokenRequest,
     ) -> Result<AccessToken, ClientError> {
-        self.issue_token(request).await.map(|issued| issued.token)
-    }
-
-    /// Like [`Client::create_token`], but also returns the token's permissions and any warnings.
-    pub async fn issue_token(
-        &self,
-        request: &AccessTokenRequest,
-    ) -> Result<IssuedToken, ClientError> {
-        self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
-    }
-
-    /// Like [`Client::issue_token`], but can also grant permissions to the JWTs of a workload.
-    pub async fn create_credential(
-        &self,
-        request: &CredentialRequest,
-    ) -> Result<IssuedToken, ClientError> {
         self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
     }
 
@@ -82,14 +60,8 @@ impl Client {
         self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Never).await
     }
 
-    /// Returns the name of the access token or certificate of this client; `None` without access
-    /// control.
-    pub async fn whoami(&self) -> Result<Option<String>, ClientError> {
-        self.credential().await.map(|credential| credential.name)
-    }
-
     /// Returns the name and permissions of this client's access token or certificate.
-    pub async fn credential(&self) -> Result<WhoAmI, ClientError> {
+    pub async fn whoami(&self) -> Result<WhoAmI, ClientError> {
         self.get("/v1/whoami").await
     }
 }

@@ -4,7 +4,6 @@
 //! at another node, so that no event is lost or delivered twice. If that is impossible, the server
 //! responds with `revision-gone` or sends a `gap` event.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +17,6 @@ use crate::error::{ClientError, response_error};
 use crate::net::url::{QUERY, parameter};
 use crate::stream::WatchEvent;
 use crate::transport::backoff::jitter;
-use crate::transport::binding::ClusterBinding;
 use crate::transport::connection::{
     AttemptError, EVENT_STREAM, HttpConnection, accepting_events, is_streamed_success, request_head,
 };
@@ -34,8 +32,6 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(200);
 /// connection.
 pub struct Watch<'a> {
     client: &'a Client,
-    /// The cluster to which the revisions belong.
-    binding: Arc<ClusterBinding>,
     prefix: String,
     /// Whether `prefix` is the full name of the only lock to report.
     is_exact: bool,
@@ -79,7 +75,6 @@ impl Client {
     pub fn watch(&self, prefix: &str, from_revision: Option<u64>) -> Watch<'_> {
         Watch {
             client: self,
-            binding: self.binding(),
             prefix: prefix.to_owned(),
             is_exact: false,
             from_revision,
@@ -112,8 +107,7 @@ fn concerns(event: &StreamEvent, name: &str) -> bool {
 
 impl Watch<'_> {
     /// Returns the next event, waiting indefinitely while nodes respond. Fails if no node responds
-    /// within the deadline, measured from when the stream breaks, and if the client changes
-    /// [its cluster](Client::cluster_id). This is cancel-safe.
+    /// within the deadline, measured from when the stream breaks. This is cancel-safe.
     pub async fn next(&mut self) -> Result<StreamEvent, ClientError> {
         loop {
             if let Some(event) = self.advance().await? {
@@ -174,24 +168,6 @@ impl Watch<'_> {
     /// `None` lets a caller read the current state once the stream is open, so that no change falls
     /// in between, and then call this again.
     pub(crate) async fn advance(&mut self) -> Result<Option<StreamEvent>, ClientError> {
-        let binding = Arc::clone(&self.binding);
-        let reason = tokio::select! {
-            biased;
-            reason = binding.ended() => reason.to_owned(),
-            result = self.read_event() => match binding.end_reason() {
-                Some(reason) => reason.to_owned(),
-                None => return result,
-            },
-        };
-
-        // The client has changed its cluster. If the caller continues after the error, the watch
-        // starts again there, where the old revisions have no meaning.
-        let restarted = self.client.watch(&self.prefix, None);
-        *self = Self { is_exact: self.is_exact, has_gap: true, ..restarted };
-        Err(ClientError::Unreachable(reason))
-    }
-
-    async fn read_event(&mut self) -> Result<Option<StreamEvent>, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {
                 self.stream = Some(self.connect().await?);
@@ -244,7 +220,7 @@ impl Watch<'_> {
         let mut hedge_config =
             self.client.hedge_config(deadline, HEDGE_DELAY, WATCH_IDLE_TIMEOUT, is_write);
         hedge_config.is_local = true;
-        let mut attempt_log = AttemptLog::new(Arc::clone(&self.binding), CopyTracker::default());
+        let mut attempt_log = AttemptLog::new(CopyTracker::default());
 
         let (_node, result) =
             hedge(&self.client.nodes, hedge_config, &mut attempt_log, |context| {
@@ -263,8 +239,7 @@ impl Watch<'_> {
 
         // Hedging gives a new connection more time before it tries the same node again.
         send_state.record_new_connection();
-        let binding = Arc::clone(&self.binding);
-        let mut connection = self.client.nodes.open(node, attempts_in_flight, binding).await?;
+        let mut connection = self.client.nodes.open(node, attempts_in_flight).await?;
 
         let prefix = utf8_percent_encode(&self.prefix, QUERY);
         let from_revision = parameter("from_revision", self.from_revision);

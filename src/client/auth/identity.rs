@@ -10,7 +10,7 @@ use oarlock_text::text::{self, DecodeError};
 use rustls::ClientConfig;
 
 use crate::auth::id_token::RefreshedIdToken;
-use crate::auth::jwt_fallback::{JwtFallback, is_jwt};
+use crate::auth::jwt_fallback::JwtFallback;
 use crate::error::BadIdentity;
 use crate::net::dial::Connector;
 use crate::net::endpoint::Endpoint;
@@ -202,11 +202,6 @@ impl Identity {
     pub fn insecure(mut self) -> Self {
         self.allows_plaintext = true;
         self
-    }
-
-    /// Whether the token is a JWT.
-    pub(crate) fn has_jwt(&self) -> bool {
-        self.authorization.as_ref().is_some_and(is_jwt)
     }
 
     /// Switches to the latest ID token, as a new generation, if it has been refreshed.

@@ -153,7 +153,6 @@ mod tests {
         let (old, new) = ("eyJhbGciOiJSUzI1NiJ9.e30.1", "eyJhbGciOiJSUzI1NiJ9.e30.2");
         for (detail, auth_error, presented) in [
             ("the clocks disagree", None, 2),
-            ("the keys are being fetched", None, 1),
             ("the keys are being fetched", Some("other"), 2),
             ("in other words", Some("jwt-key-pending"), 1),
         ] {

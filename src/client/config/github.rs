@@ -406,7 +406,9 @@ mod tests {
             })
         };
         let mut github = Server::start(respond).await;
-        let expired = unauthenticated("the JWT has expired");
+        let mut problem: Value = unauthenticated("d").1.parse().expect("the body is JSON");
+        problem["auth_error"] = json!("jwt-expired");
+        let expired = (401, problem.to_string());
         let node = Server::start(move |_, head| {
             Some(if head.contains(&jwt(0)) { expired.clone() } else { (200, "{}".into()) })
         })
@@ -447,7 +449,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn auth_error_overrides_phrase_in_detail() {
+    async fn only_auth_error_marks_expired_jwt() {
         let github = Server::start(|_, _| Some(issued(0))).await;
         let client =
             github.client(github.identity().await.expect("the identity has a token"), TIMEOUT);

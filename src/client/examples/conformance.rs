@@ -250,8 +250,8 @@ fn kind(error: &ClientError) -> &str {
         ClientError::Refused(problem) if problem.kind == "lock-held" => "held",
         ClientError::Refused(problem) => &problem.kind,
         ClientError::Unreachable(_) | ClientError::Protocol(_) => "unreachable",
-        ClientError::Unknown(_) => "unknown",
         ClientError::Insecure(_) => "settings",
+        _ => "unknown",
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
+use oarlock_core::limits::LONG_WAIT_MS_MAX;
 use oarlock_core::timing::{CLIENT_GRACE_MS, HEDGE_DELAY};
 use tokio::time::sleep;
 
 use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
-use crate::acquire::route::{Route, acquire_by_route};
+use crate::acquire::route::acquire_by_route;
 use crate::client::Client;
 use crate::clock::{ms, since_boot};
 use crate::error::ClientError;
@@ -90,8 +90,7 @@ impl LockBuilder {
         self
     }
 
-    /// Sets how long to wait for a held lock. The request keeps its queue position; below feature
-    /// level 7 only for an hour at a time.
+    /// Sets how long to wait for a held lock. The request keeps its queue position.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
@@ -141,7 +140,7 @@ impl LockBuilder {
     }
 
     /// Names the pipeline that numbers the [builds](Self::build). Builds of different pipelines
-    /// never replace each other. Requires feature level 8.
+    /// never replace each other.
     pub fn pipeline(mut self, pipeline: impl Into<String>) -> Self {
         self.options.pipeline = Some(pipeline.into());
         self
@@ -265,8 +264,7 @@ impl LockBuilder {
                 // The grant was already lost when it arrived (a late grant), so try again. Once the
                 // time for that is over, `acquire_with_new_request` returns an error instead.
                 Ok(None) => had_late_grant = true,
-                Err(ClientError::Refused(problem)) if should_requeue(&problem, wait, remaining) => {
-                }
+                Err(ClientError::Refused(problem)) if should_requeue(&problem, remaining) => {}
                 Err(error) if had_late_grant => {
                     return Err(error.after_late_grant().unwrap_or(error));
                 }
@@ -286,15 +284,14 @@ impl LockBuilder {
 
         // No other call has this request id.
         let id_source = IdSource::Generated;
-        let route = Route::PreferSingleLock;
 
         // When dropped, `pending` leaves the queue and releases any grant, unless it is disarmed.
-        let mut pending = PendingAcquire::new(&self.client, id_source, route, || request.clone());
+        let mut pending = PendingAcquire::new(&self.client, id_source, || request.clone());
         let on_queued = |queued: Queued| {
             pending.record_queued(&queued);
             (self.on_queued)(queued);
         };
-        let acquiring = acquire_by_route(pending.client(), &request, id_source, route, on_queued);
+        let acquiring = acquire_by_route(pending.client(), &request, id_source, on_queued);
 
         // If the lock is requested in a session, renew the session so that it survives the wait.
         let result = tokio::select! {
@@ -308,17 +305,13 @@ impl LockBuilder {
             Ok(grant) => grant,
             Err(failure) => {
                 pending.record_error(&failure);
-                if !failure.error.is_late_grant() {
-                    return Err(failure.error);
+                if !failure.is_late_grant() {
+                    return Err(failure);
                 }
                 // The lease expired before a node could respond, so there is nothing to release.
                 // `discard_grant` only decides whether there is time for another attempt.
                 let leases_to_release = &[];
-                return self
-                    .client
-                    .discard_grant(leases_to_release, failure.error)
-                    .await
-                    .map(|()| None);
+                return self.client.discard_grant(leases_to_release, failure).await.map(|()| None);
             }
         };
         // A dropped `pending` cleans up only if it knows that the request may have taken effect.
@@ -352,17 +345,15 @@ impl LockBuilder {
     }
 }
 
-/// Whether a rejection only means that a request with this `wait` has dropped out of the queue
-/// early. `remaining` is the time until the caller's deadline.
-fn should_requeue(problem: &Problem, wait: Duration, remaining: Duration) -> bool {
+/// Whether a rejection only means that a request has dropped out of the queue early.
+/// `remaining` is the time until the caller's deadline.
+fn should_requeue(problem: &Problem, remaining: Duration) -> bool {
     // A request without a wait would fail with `lock-held`, and hide how the wait ended.
     if ms(remaining) == 0 {
         return false;
     }
 
     match problem.kind.as_str() {
-        // Below feature level 7, a wait ends after an hour.
-        "wait-timeout" => ms(wait) > WAIT_MS_MAX,
         // The application cancelled the wait, with the lease id from `on_queued`.
         "lease-gone" if problem.how.as_deref() == Some("released") => false,
         // No node was reachable for longer than the grace period.
@@ -386,18 +377,4 @@ async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Durat
         }
     }
     std::future::pending().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_wait_is_requeued_only_before_its_deadline() {
-        let timeout = Problem::new("wait-timeout", "The wait timed out", 409, String::new());
-        let hour = Duration::from_hours(1);
-        assert!(should_requeue(&timeout, 2 * hour, hour));
-        assert!(!should_requeue(&timeout, 2 * hour, Duration::ZERO));
-        assert!(!should_requeue(&timeout, hour, Duration::from_millis(5)));
-    }
 }

@@ -62,7 +62,7 @@ impl fmt::Debug for LockGuard {
 }
 
 impl Client {
-    /// Wraps leases from [`Client::acquire`] or [`Client::acquire_many`] in a guard that renews
+    /// Wraps leases from [`Client::acquire`] or [`Client::acquire_locks`] in a guard that renews
     /// them, as [`LockBuilder::acquire`](crate::LockBuilder::acquire) does. Renews them first if
     /// `trust` has less than 90 % of their remaining time left.
     ///
@@ -151,9 +151,8 @@ impl LockGuard {
             return false;
         }
 
-        // The keep-alive task reports nothing while its runtime is blocked, so check the clock and
-        // the cluster too.
-        !state.is_overdue() && self.client.binding().end_reason().is_none()
+        // The keep-alive task reports nothing while its runtime is blocked, so check the clock too.
+        !state.is_overdue()
     }
 
     /// Reports other clients that wait for these locks, so that the application can yield. The

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::acquire::cleanup::CleanupGuard;
 use crate::client::Client;
 use crate::clock::{ms, since_boot, sleep_until};
-use crate::error::{ClientError, force_reason};
+use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::transport::hedge::RESEND_INTERVAL;
 use crate::wire::{Lease, Problem, Wanted};
@@ -52,7 +52,7 @@ impl Loss {
     /// The operator's reason, if the lock was force-released.
     pub fn force_reason(&self) -> Option<&str> {
         let Self::Ended(problem) = self else { return None };
-        force_reason(problem)
+        problem.force_reason()
     }
 }
 
@@ -250,11 +250,9 @@ impl KeepAlive {
         mut release_receiver: oneshot::Receiver<ReleaseRequest>,
     ) {
         // A real cluster does not notify a holder, so a failed renewal reveals the loss.
-        let binding = self.client.binding();
         let until_lost = async {
             tokio::select! {
                 biased;
-                reason = binding.ended() => Loss::NotRenewed(reason.to_owned()),
                 loss = self.until_revoked(&tokens) => loss,
                 loss = self.renew_until_lost() => loss,
             }
@@ -393,10 +391,10 @@ impl KeepAlive {
 /// Says why a renewal that is still in progress has had no final response.
 fn describe_silence(client: &Client) -> String {
     let hint = client.quorum_hint().unwrap_or("no node responded");
-    match client.binding().last_foreign() {
+    match client.foreign_cluster_hint() {
         // A slow rejection counts as silence too, so only a node's own report is worth adding.
         Some(foreign) if client.has_no_leader() => format!("{hint}; at another address, {foreign}"),
-        Some(foreign) => foreign.to_string(),
+        Some(foreign) => foreign,
         None => hint.to_owned(),
     }
 }

@@ -7,15 +7,12 @@ use hyper::{Method, StatusCode};
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
 use oarlock_core::timing::CLIENT_GRACE_MS;
 use percent_encoding::utf8_percent_encode;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tokio::time::timeout;
 
 use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::{ms, since_boot};
-use crate::error::{AcquireError, ClientError};
+use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::lock::default_owner;
 use crate::net::url::{PATH, QUERY, parameter};
@@ -24,12 +21,9 @@ use crate::request::id::request_id;
 use crate::request::json::{decode, encode};
 use crate::wire::{
     self, AcquireManyRequest, ClaimRequest, History, HolderReleased, Lease, Leases, NamedHolder,
-    ReleaseHolderRequest, RenewHolderRequest, Terms, TtlMs, WithTerms,
+    ReleaseHolderRequest, RenewHolderRequest, TtlMs, WithTerms,
 };
 
-/// Time after which a wait is sent again. Below feature level 7, a wait ends after an hour, and a
-/// new request of the holder before then keeps the queue position.
-const RESEND_AFTER: Duration = Duration::from_mins(50);
 const RELEASE_PATH: &str = "/v1/holders/release";
 
 /// A client that acts as one named holder. Created by [`Client::holder`].
@@ -113,8 +107,8 @@ impl HolderClient {
         let has_holder = true;
         default_owner::set_owner(&mut request, has_holder, &self.client.options.identity);
 
-        let request = WithTerms { request, terms: Terms::default() };
-        let (mut granted, _local_deadline) = self.acquire_locks(request, |_position| {}).await?;
+        let (mut granted, _local_deadline) =
+            self.acquire_locks(request.into(), |_position| {}).await?;
 
         // One lock was requested, so a valid grant has one lease.
         let Some(lease) = granted.leases.pop() else {
@@ -134,7 +128,7 @@ impl HolderClient {
         &self,
         request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), AcquireError> {
+    ) -> Result<(Leases, Trust), ClientError> {
         let mut remaining_ms = request.request.wait_ms.unwrap_or_default();
         let deadline = since_boot().saturating_add(Duration::from_millis(remaining_ms));
         let client = self.client.for_acquire(deadline);
@@ -158,22 +152,10 @@ impl HolderClient {
             }
             request.request.wait_ms = Some(wait_ms);
 
-            // A cluster with old nodes (below feature level 7) ends a wait after an hour. A new
-            // request of the holder before then keeps the queue position. With a JWT this is
-            // needless, because JWTs need that level, and harmful, because an expired JWT could not
-            // start a new request.
-            let must_resend =
-                remaining_ms > WAIT_MS_MAX && !client.nodes.credentials.get().has_jwt();
-            let resend_after = if must_resend { RESEND_AFTER } else { Duration::MAX };
-
-            // Nothing cleans up after a timeout, so the next request finds the holder still queued.
-            let acquiring = client.acquire_all(&request, id_source, &mut on_queued);
-            let result = timeout(resend_after, acquiring).await;
-            // After a timeout, the node may still count the old wait toward the quota. `Resend`
-            // makes the next request retry that rejection.
-            id_source = if result.is_ok() { IdSource::Holder } else { IdSource::Resend };
+            let result = client.acquire_all(&request, id_source, &mut on_queued).await;
+            id_source = IdSource::Holder;
             match result {
-                Ok(Ok((granted, trust))) => {
+                Ok((granted, trust)) => {
                     match client.confirm_unguarded_grant(&granted.leases, trust).await {
                         Ok(trust) => return Ok((granted, trust)),
                         // Other jobs of the holder may rely on the leases, so none is released.
@@ -182,23 +164,21 @@ impl HolderClient {
                             client.discard_grant(&[], error).await?;
                             had_late_grant = true;
                         }
-                        Err(error) => return Err(error.into()),
+                        Err(error) => return Err(error),
                     }
                 }
                 // The grant expired before a node could respond.
-                Ok(Err(failure)) if may_queue_again && failure.error.is_late_grant() => {
-                    client.discard_grant(&[], failure.error).await?;
+                Err(failure) if may_queue_again && failure.is_late_grant() => {
+                    client.discard_grant(&[], failure).await?;
                     had_late_grant = true;
                 }
-                Ok(Err(failure)) => {
+                Err(failure) => {
                     let has_dropped_out = has_lost_queue_position(&failure);
                     if !has_dropped_out || !may_queue_again || since_boot() >= deadline {
-                        let late_grant =
-                            failure.error.after_late_grant().filter(|_| had_late_grant);
-                        return Err(late_grant.map_or(failure, AcquireError::from));
+                        let late_grant = failure.after_late_grant().filter(|_| had_late_grant);
+                        return Err(late_grant.unwrap_or(failure));
                     }
                 }
-                Err(_resend_is_due) => {}
             }
 
             // With the old id, the cluster would only repeat the result of the old request. The new
@@ -214,7 +194,7 @@ impl HolderClient {
     pub async fn enqueue(
         &self,
         request: WithTerms<AcquireManyRequest>,
-    ) -> Result<Enqueued, AcquireError> {
+    ) -> Result<Enqueued, ClientError> {
         let mut request = self.with_holder_name(request);
         request.request.wait_ms = None;
         request.terms.background = Some(true);
@@ -222,12 +202,11 @@ impl HolderClient {
         let api_request =
             ApiRequest::new(Method::POST, "/v1/locks", encode(&request)?, RetryPolicy::Hedged);
         let (status, body) = self.client.execute(&api_request).await?;
-        let result = if status == StatusCode::ACCEPTED {
+        if status == StatusCode::ACCEPTED {
             decode(status, &body).map(Enqueued::Waiting)
         } else {
             decode(status, &body).map(Enqueued::Granted)
-        };
-        result.map_err(|error| AcquireError::new(error, &body))
+        }
     }
 
     /// Renews the holder, and with it all its locks. Fails with `holder-unknown` if it has none.
@@ -245,22 +224,15 @@ impl HolderClient {
         let mut request = RenewHolderRequest::new(self.name.clone());
         request.lock = lock.map(str::to_owned);
         request.ttl_ms = ttl_ms;
-        let path = "/v1/holders/renew";
 
-        // A renewal that keeps the TTL is idempotent, and needs no request id.
-        if ttl_ms == TtlMs::Absent {
-            let body = encode(&request)?;
-            return self.client.send(Method::POST, path, body, RetryPolicy::Hedged).await;
-        }
-
-        // A delayed duplicate must not restore an old TTL.
-        let with_id = RenewHolderRequest { request_id: Some(request_id()), ..request.clone() };
-        self.send_deduplicated(path, &with_id, &request, RetryPolicy::Sequential).await
+        // A delayed duplicate must not restore an old TTL. A renewal that keeps it is idempotent.
+        request.request_id = (ttl_ms != TtlMs::Absent).then(request_id);
+        let body = encode(&request)?;
+        self.client.send(Method::POST, "/v1/holders/renew", body, RetryPolicy::Hedged).await
     }
 
     /// Returns the grants to this holder among the latest `limit` grants of a lock, newest first.
-    /// Grants to the same name under another identity are left out. Nodes that do not support
-    /// feature level 7 reject the query.
+    /// Grants to the same name under another identity are left out.
     pub async fn history(
         &self,
         lock: &str,
@@ -290,55 +262,32 @@ impl HolderClient {
     pub async fn release(&self, lock: Option<&str>) -> Result<HolderReleased, ClientError> {
         let mut request = ReleaseHolderRequest::new(self.name.clone());
         request.lock = lock.map(str::to_owned);
-        self.send_release(&request).await
+        self.send_release(request).await
     }
 
     /// Lifts the freeze of the holder. `name` is exactly what was frozen.
     pub async fn lift(&self, name: &str) -> Result<HolderReleased, ClientError> {
         let mut request = ReleaseHolderRequest::new(self.name.clone());
         request.freeze = Some(name.to_owned());
-        self.send_release(&request).await
+        self.send_release(request).await
     }
 
     /// Cleans up after the future of an acquire was dropped. Ends the waits for `lock` that have no
-    /// connection, and a grant that no client has received. Needs feature level 7.
+    /// connection, and a grant that no client has received.
     pub async fn release_abandoned(&self, lock: &str) -> Result<HolderReleased, ClientError> {
         let mut request = ReleaseHolderRequest::new(self.name.clone());
         request.lock = Some(lock.to_owned());
         request.abandoned = true;
-        request.request_id = Some(request_id());
-
-        // There is no older form of this request, and a cleanup should not wait for an upgrade.
-        let client = self.client.without_upgrade_wait();
-        client.send(Method::POST, RELEASE_PATH, encode(&request)?, RetryPolicy::Hedged).await
+        self.send_release(request).await
     }
 
     async fn send_release(
         &self,
-        request: &ReleaseHolderRequest,
+        mut request: ReleaseHolderRequest,
     ) -> Result<HolderReleased, ClientError> {
         // Without the id, a duplicate could end a lock that the holder has acquired since.
-        let with_id = ReleaseHolderRequest { request_id: Some(request_id()), ..request.clone() };
-        self.send_deduplicated(RELEASE_PATH, &with_id, request, RetryPolicy::Never).await
-    }
-
-    /// Sends a request with a request id, which makes it safe to retry. If the cluster is below
-    /// feature level 7, sends the same request without an id, under the stricter `legacy_policy`.
-    async fn send_deduplicated<B: Serialize + Sync, T: DeserializeOwned>(
-        &self,
-        path: &str,
-        with_id: &B,
-        without_id: &B,
-        legacy_policy: RetryPolicy,
-    ) -> Result<T, ClientError> {
-        let client = self.client.without_upgrade_wait();
-        match client.send(Method::POST, path, encode(with_id)?, RetryPolicy::Hedged).await {
-            // The cluster has applied nothing, so the older form cannot take effect twice.
-            Err(error) if error.may_be_unsupported() => {}
-            result => return result,
-        }
-
-        self.client.send(Method::POST, path, encode(without_id)?, legacy_policy).await
+        request.request_id = Some(request_id());
+        self.client.send(Method::POST, RELEASE_PATH, encode(&request)?, RetryPolicy::Hedged).await
     }
 
     /// Adds the holder's name to a request, and a request id if it has none.
@@ -354,8 +303,8 @@ impl HolderClient {
 
 /// Whether the request dropped out of the queue because no node was reachable for too long. An
 /// explicit release does not count, because it must cancel the wait permanently.
-fn has_lost_queue_position(failure: &AcquireError) -> bool {
-    let ClientError::Refused(problem) = &failure.error else { return false };
+fn has_lost_queue_position(failure: &ClientError) -> bool {
+    let ClientError::Refused(problem) = &failure else { return false };
     let has_ended = matches!(problem.kind.as_str(), "lease-gone" | "lease-unknown");
     let was_released = problem.how.as_deref() == Some("released");
     has_ended && !was_released

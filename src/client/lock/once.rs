@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::{ms, since_boot};
-use crate::error::{AcquireError, ClientError};
+use crate::error::ClientError;
 use crate::host::with_host;
 use crate::lease_deadline::Trust;
 use crate::lock::builder::TTL;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
 use crate::wire::{
-    AcquireManyRequest, ClaimRequest, HOLDER_KEY, Lease, ONCE_KEY, Once, Problem,
-    ProblemExtensions, Terms, TtlMs, WithTerms,
+    AcquireManyRequest, ClaimRequest, Lease, ONCE_KEY, Once, Problem, Terms, TtlMs, WithTerms,
 };
 
 impl Client {
@@ -27,8 +25,6 @@ impl Client {
     ///
     /// If this future fails or is dropped after the cluster has granted the lock, the lock is left
     /// to expire, because a release would record a successful run.
-    ///
-    /// A cluster below feature level 7 keeps the lock closed for [`shortest_hold`] instead.
     ///
     /// ```no_run
     /// # async fn clean_up(token: u64) {}
@@ -59,25 +55,9 @@ impl Client {
         default_owner::set_owner(&mut request, false, &self.options.identity);
 
         let options = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
-        let tick_request = WithTerms { request: request.clone(), terms: options };
 
-        // Fail at once on a cluster that is too old, instead of retrying until it is upgraded.
         // A tick never queues, so the callback for queue positions is empty.
-        let mut result = client.without_upgrade_wait().acquire_locks(tick_request, |_| {}).await;
-
-        // An older cluster has no ticks. A minimum hold time keeps the other starts out instead.
-        let is_legacy = result.as_ref().is_err_and(|failure| failure.error.may_be_unsupported());
-        if is_legacy {
-            let options = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
-
-            // `acquire_locks` cannot tell that this form starts a job, and would release its grant
-            // after a cancellation. `acquire_all` releases nothing.
-            let id_source = IdSource::of(&mut request.request_id);
-            let legacy_request = WithTerms { request, terms: options };
-            result = client.acquire_all(&legacy_request, id_source, |_| {}).await;
-        }
-
-        match result {
+        match client.acquire_locks(WithTerms { request, terms: options }, |_| {}).await {
             Ok((granted, lease_deadline)) => {
                 // Start the guard, with the default notice of a loss (`None`). This fails with
                 // `Unknown` if the grant is already lost, and the tick is then used up.
@@ -89,17 +69,13 @@ impl Client {
                     Err(error) => Err(error),
                 }
             }
-            Err(AcquireError { error: ClientError::Refused(problem), extensions })
-                if is_tick_taken(&problem, &extensions, is_legacy) =>
-            {
-                Ok(None)
-            }
+            Err(ClientError::Refused(problem)) if is_tick_taken(&problem) => Ok(None),
             // The grant expired before a node could respond. Report that as `Unknown`, like any
             // grant that is lost when it arrives.
-            Err(failure) if failure.error.is_late_grant() => {
-                Err(ClientError::late_grant(&failure.error.to_string()))
+            Err(failure) if failure.is_late_grant() => {
+                Err(ClientError::late_grant(&failure.to_string()))
             }
-            Err(failure) => Err(failure.error),
+            Err(failure) => Err(failure),
         }
     }
 
@@ -124,18 +100,9 @@ pub fn tick_of_now(every: Duration) -> Once {
     Once::new(ms(every), with_host(|host| host.since_epoch()).map(ms))
 }
 
-/// The minimum hold time that replaces ticks below feature level 7: 90 % of the period. The rest
-/// allows for a timer that fires early.
-pub fn shortest_hold(every: Duration) -> Duration {
-    every / 10 * 9
-}
-
 /// Whether the rejection of a tick, one scheduled run of a job, means that another client runs or
 /// ran the job.
-///
-/// `is_legacy` says that the request had a minimum hold time instead of [`Terms::once`]. Nodes that
-/// need this form do not mark scheduled runs, so any holder without a name is taken for one.
-pub fn is_tick_taken(problem: &Problem, extensions: &ProblemExtensions, is_legacy: bool) -> bool {
+pub fn is_tick_taken(problem: &Problem) -> bool {
     if problem.kind == "tick-done" {
         return true;
     }
@@ -147,14 +114,10 @@ pub fn is_tick_taken(problem: &Problem, extensions: &ProblemExtensions, is_legac
 
     // The run of the previous tick still has the lock, or the minimum hold time of a run still
     // lasts.
-    if extensions.tick.is_some() || extensions.in_shortest_hold {
+    if problem.tick.is_some() || problem.in_shortest_hold {
         return true;
     }
 
     // Otherwise the holder may be another program, which does not do the job.
-    problem.holders.iter().flatten().any(|holder| {
-        let is_scheduled_run = holder.metadata.contains_key(ONCE_KEY);
-        let is_named_holder = holder.metadata.contains_key(HOLDER_KEY);
-        is_scheduled_run || (is_legacy && !is_named_holder)
-    })
+    problem.holders.iter().flatten().any(|holder| holder.metadata.contains_key(ONCE_KEY))
 }

@@ -8,7 +8,7 @@
 //! At most one lookup per name runs at a time.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ use oarlock_text::text;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::clock::since_boot;
 use crate::error::describe_io_error;
 use crate::host::{CacheEntry, with_host};
 
@@ -103,22 +102,6 @@ pub(crate) fn lookup_problem(address: &str) -> Option<String> {
     if was_looked_up { entry.problem(host) } else { None }
 }
 
-/// Returns the addresses of `host:port` if its latest lookup has succeeded, no earlier than `since`.
-/// Kept addresses do not count, because they may belong to another host by now.
-pub(crate) fn confirmed_addresses(address: &str, since: Duration) -> Vec<IpAddr> {
-    if let Ok(literal) = address.parse::<SocketAddr>() {
-        return vec![literal.ip()];
-    }
-    let Some((host, _port)) = split_name(address) else { return Vec::new() };
-
-    let sender = entry_of(host);
-    let entry = sender.borrow();
-    if entry.confirmed_at.is_none_or(|confirmed_at| confirmed_at < since) {
-        return Vec::new();
-    }
-    entry.addresses.iter().map(SocketAddr::ip).collect()
-}
-
 /// Splits `host:port`. Returns `None` if there is no port, or if the host is an IP address.
 fn split_name(address: &str) -> Option<(&str, u16)> {
     if address.parse::<SocketAddr>().is_ok() {
@@ -154,7 +137,6 @@ pub(crate) fn finish_lookup(host: &str, result: io::Result<Vec<SocketAddr>>) {
 fn publish(entry: &watch::Sender<CacheEntry>, result: io::Result<Vec<SocketAddr>>) {
     entry.send_modify(|entry| {
         entry.is_lookup_running = false;
-        entry.confirmed_at = result.is_ok().then(since_boot);
         match result {
             Ok(addresses) => entry.replace_addresses(addresses),
             Err(error) => {

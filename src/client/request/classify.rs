@@ -4,11 +4,9 @@ use hyper::StatusCode;
 
 use crate::auth::id_token::RefreshedIdToken;
 use crate::client::Client;
-use crate::error::{
-    ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, STARTING, response_error_at,
-};
+use crate::error::{ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, STARTING};
 use crate::transport::connection::{AttemptError, RawResponse, gateway_error};
-use crate::wire::{Fate, Problem, ProblemExtensions};
+use crate::wire::{Fate, Problem};
 
 impl Client {
     /// Decides whether a response is final (`Ok`) or a failed attempt that may be retried (`Err`).
@@ -27,20 +25,10 @@ impl Client {
             return Err(retryable_error);
         }
 
-        if *status == StatusCode::SERVICE_UNAVAILABLE {
-            // The cluster does not know the signing key of this JWT yet. Fetching it can take
-            // longer than a short TTL, so the retry uses the last JWT that the cluster accepted.
-            if is_fetching_keys(body) {
-                credentials.fall_back(credentials.generation());
-            }
-
-            // Some nodes are too old for the request. A client that does not wait for their upgrade
-            // has an older form of the request, and sends that instead of retrying.
-            if !self.waits_for_upgrade
-                && response_error_at(self.required_level, *status, body).may_be_unsupported()
-            {
-                return Ok(response);
-            }
+        // The cluster does not know the signing key of this JWT yet. Fetching it can take longer than
+        // a short TTL, so the retry uses the last JWT that the cluster accepted.
+        if *status == StatusCode::SERVICE_UNAVAILABLE && is_fetching_keys(body) {
+            credentials.fall_back(credentials.generation());
         }
 
         classify(response)
@@ -74,12 +62,12 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
         return Err(AttemptError::Ambiguous(problem.detail));
     }
 
-    // `ClientError::is_overloaded`, `is_not_upgraded` and `starting_reason` search the message for
+    // `ClientError::is_overloaded`, `may_be_unsupported` and `starting_reason` search the message for
     // these prefixes.
     let reason = match problem.kind.as_str() {
         "overloaded" => format!("{OVERLOADED}{}", problem.detail),
         "not-upgraded" => format!("{NOT_UPGRADED}{}", problem.detail),
-        "not-ready" if is_starting(&body) => format!("{STARTING}{}", problem.detail),
+        "not-ready" if problem.starting => format!("{STARTING}{}", problem.detail),
         _ => problem.detail,
     };
     Err(AttemptError::NotApplied(reason))
@@ -87,7 +75,7 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
 
 /// Whether the body of an error response says that the node waits to bootstrap, join or restore.
 pub(crate) fn is_starting(body: &[u8]) -> bool {
-    serde_json::from_slice::<ProblemExtensions>(body).is_ok_and(|extensions| extensions.starting)
+    serde_json::from_slice::<Problem>(body).is_ok_and(|problem| problem.starting)
 }
 
 /// Whether the nodes rejected the client's access token or certificate.
@@ -106,9 +94,8 @@ pub(crate) fn is_unauthenticated(result: &Result<RawResponse, ClientError>) -> b
 /// credential, is final.
 fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptError> {
     // A body that is not a problem did not come from a node.
-    let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
-
-    if !has_auth_error(body, ProblemExtensions::JWT_EXPIRED, "JWT has expired") {
+    let Problem { detail, outcome, auth_error, .. } = serde_json::from_slice(body).ok()?;
+    if auth_error.as_deref() != Some(Problem::JWT_EXPIRED) {
         return None;
     }
 
@@ -130,18 +117,6 @@ fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptE
 
 /// Whether the body of a 503 response says that the cluster is fetching the key of the JWT.
 fn is_fetching_keys(body: &[u8]) -> bool {
-    has_auth_error(body, ProblemExtensions::JWT_KEY_PENDING, "being fetched")
-}
-
-/// Whether an error response has this `auth_error`. An older node omits the field, and has the
-/// phrase in `detail` instead.
-fn has_auth_error(body: &[u8], auth_error: &str, phrase: &str) -> bool {
-    // The field takes precedence, because `detail` can quote a claim that contains the phrase.
-    if let Ok(ProblemExtensions { auth_error: Some(reported), .. }) = serde_json::from_slice(body) {
-        return reported == auth_error;
-    }
-
-    let Ok(problem) = serde_json::from_slice::<Problem>(body) else { return false };
-    matches!(problem.kind.as_str(), "unauthenticated" | "jwt-undecided")
-        && problem.detail.contains(phrase)
+    serde_json::from_slice::<Problem>(body)
+        .is_ok_and(|problem| problem.auth_error.as_deref() == Some(Problem::JWT_KEY_PENDING))
 }

@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::{ClientError, response_error_at};
+use crate::error::{ClientError, response_error};
 use crate::wire::{Lease, Leases, Queued};
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, ClientError> {
@@ -31,17 +30,8 @@ pub(crate) fn decode<T: DeserializeOwned>(
     status: StatusCode,
     body: &[u8],
 ) -> Result<T, ClientError> {
-    decode_at(LEVEL_OF_HOLDER_RULES, status, body)
-}
-
-/// Like [`decode`], for a request that needs `required_level` instead of feature level 7.
-pub(crate) fn decode_at<T: DeserializeOwned>(
-    required_level: u16,
-    status: StatusCode,
-    body: &[u8],
-) -> Result<T, ClientError> {
     if !status.is_success() {
-        return Err(response_error_at(required_level, status, body));
+        return Err(response_error(status, body));
     }
 
     // `serde_json::from_slice` would validate each key and each string separately.

@@ -10,6 +10,7 @@ use hyper::http::request::Builder;
 use hyper::{Method, Response, StatusCode};
 use oarlock_core::timing::{ATTEMPT_TIMEOUT, HEDGE_DELAY};
 use serde::de::DeserializeOwned;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::Client;
@@ -17,7 +18,7 @@ use crate::clock::ms;
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::classify::{classify, is_unauthenticated};
-use crate::request::json::{decode, decode_at, is_body_of};
+use crate::request::json::{decode, is_body_of};
 use crate::transport::backoff::Backoff;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
@@ -88,7 +89,7 @@ impl Client {
         let mut request = ApiRequest::new(method, path, body, retry_policy);
         request.is_success_body = is_body_of::<T>;
         let (status, response_body) = self.execute(&request).await?;
-        decode_at(self.required_level, status, &response_body)
+        decode(status, &response_body)
     }
 
     /// Sends a renewal, with a hedging delay short enough to reach another node well before the
@@ -129,7 +130,6 @@ impl Client {
         let hedge_delay = hedge_delay.min(self.options.deadline / 4);
         HedgeConfig {
             deadline,
-            timeout: self.options.deadline,
             hedge_delay,
             idle_timeout,
             resend_interval: None,
@@ -145,9 +145,8 @@ impl Client {
         &self,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
-        let client = self.bound();
-        let send = || client.execute_with_current_identity(request);
-        client.retry_unauthenticated(send, is_unauthenticated).await
+        let send = || self.execute_with_current_identity(request);
+        self.retry_unauthenticated(send, is_unauthenticated).await
     }
 
     /// Runs a request, and runs it again with another identity if the nodes reject the current one.
@@ -201,7 +200,7 @@ impl Client {
         request: &ApiRequest<'_>,
     ) -> Result<(RawResponse, bool), ClientError> {
         let deadline = self.deadline(Duration::ZERO);
-        let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
+        let _permit = self.wait_for_permit(request.lane, deadline).await?;
 
         let mut hedge_config =
             self.hedge_config(deadline, request.hedge_delay, ATTEMPT_TIMEOUT, request.is_write());
@@ -219,6 +218,16 @@ impl Client {
         })
         .await?;
         Ok((response, attempt_log.is_ambiguous))
+    }
+
+    /// Waits until the budget of concurrent requests allows another one in this lane.
+    async fn wait_for_permit(
+        &self,
+        lane: Lane,
+        deadline: Instant,
+    ) -> Result<SemaphorePermit<'_>, ClientError> {
+        let result = self.nodes.request_budget.wait_for_permit(lane, deadline).await;
+        result.map_err(|reason| ClientError::Unreachable(self.nodes.binding.explain(reason)))
     }
 
     /// Sends a request to one node, on its multiplexed connection if possible. Otherwise it waits
@@ -289,8 +298,7 @@ impl Client {
 
         // The connection exists only after several requests were in flight at once, and it can
         // close at any time. In both cases nothing was sent.
-        let binding = self.binding();
-        let connection = self.nodes.multiplexed_connection(node, &binding)?;
+        let connection = self.nodes.multiplexed_connection(node)?;
         let response = connection.send(
             &request.method,
             request.path,
@@ -303,7 +311,12 @@ impl Client {
         self.follow_leader();
 
         let stall_guard = StallGuard::new(&self.nodes, node, request.hedge_delay);
-        Some(stall_guard.watch(response).await.inspect(|_| binding.record_node_response()))
+        Some(
+            stall_guard
+                .watch(response)
+                .await
+                .inspect(|_| self.nodes.binding.record_node_response()),
+        )
     }
 
     /// Sends an idempotent request, over a pooled connection if there is one, and reads the
@@ -317,9 +330,8 @@ impl Client {
     ) -> Result<(HttpConnection, Response<Incoming>), AttemptError> {
         // A hedged attempt avoids the pool. The first attempt may be unanswered because a load
         // balancer has silently dropped all pooled connections.
-        let binding = self.binding();
         if !context.is_hedged
-            && let Some(mut pooled) = self.nodes.take_from_pool(context.node, &binding)
+            && let Some(mut pooled) = self.nodes.take_from_pool(context.node)
         {
             let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
             let sending = pooled.send(head(), &request.body, &context.send_state);
@@ -334,8 +346,7 @@ impl Client {
         // A new connection gets more time before a second attempt at this node. Each attempt in
         // flight makes `open` skip one of the addresses to which the host name resolves.
         context.send_state.record_new_connection();
-        let mut connection =
-            self.nodes.open(context.node, context.attempts_in_flight, binding).await?;
+        let mut connection = self.nodes.open(context.node, context.attempts_in_flight).await?;
         let response = connection.send(head(), &request.body, &context.send_state).await?;
         Ok((connection, response))
     }
@@ -379,7 +390,7 @@ impl Client {
         // A starting node serves one request on each connection, and so do some gateways.
         if is_closing {
             drop(connection);
-            let opening = self.nodes.open(context.node, context.attempts_in_flight, self.binding());
+            let opening = self.nodes.open(context.node, context.attempts_in_flight);
             return self.within_budget(request, &context, opening).await;
         }
         Ok(connection)
@@ -399,7 +410,7 @@ impl Client {
 
         // Limit the concurrent requests of this kind (lane), so that a burst cannot starve
         // renewals.
-        let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
+        let _permit = self.wait_for_permit(request.lane, deadline).await?;
 
         let mut attempt_log = self.attempt_log();
         let mut backoff = Backoff::new();

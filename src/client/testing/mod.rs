@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use self::process::DevProcess;
 pub use self::server::FakeNode;
+use crate::ListOptions;
 use crate::auth::identity::Identity;
 use crate::client::{Client, Revocations};
 use crate::config::options::Options;
@@ -133,7 +134,17 @@ impl TestCluster {
         let mut names = Vec::new();
         let mut cursor = None;
         loop {
-            let page = match client.list("", PAGE_LOCKS, cursor.as_deref()).await {
+            let page = match client
+                .list(
+                    "",
+                    ListOptions {
+                        limit: Some(PAGE_LOCKS),
+                        cursor: cursor.as_deref(),
+                        ..ListOptions::default()
+                    },
+                )
+                .await
+            {
                 Ok(page) => page,
                 Err(error) => panic!("cannot list the locks: {error}"),
             };

@@ -29,9 +29,8 @@ use super::table::{Outcome, Progress, Table, problem};
 use crate::acquire::route::to_multi_lock;
 use crate::acquire::validation::{self, check, check_name};
 use crate::clock::{ms, since_boot};
-use crate::error::has_feature_level;
 use crate::transport::connection::EVENT_STREAM;
-use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Problem, Terms, WithTerms};
+use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Lock, Problem, Terms, WithTerms};
 
 /// Interval at which a stream checks for expired leases and sends a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -188,7 +187,8 @@ impl FakeNode {
                 names.retain(|name| *name > cursor);
             }
 
-            let locks: Vec<_> = names.iter().take(limit).map(|name| table.inspect(name)).collect();
+            let listed = |name: &&str| Lock { lock_delay_ms: Some(0), ..table.inspect(name) };
+            let locks: Vec<_> = names.iter().take(limit).map(listed).collect();
             let has_next_page = names.len() > limit;
             let next_cursor =
                 if has_next_page { locks.last().map(|last| &last.lock) } else { None };
@@ -250,6 +250,7 @@ impl FakeNode {
                 if last_position != Some(place.position) {
                     let mut data = json!(place);
                     data["lease_id"] = lease_id.into();
+                    data["freezes"] = json!([]);
                     text += &event("queued", &data);
                 }
             }
@@ -348,10 +349,10 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Outcome<T> {
     serde_json::from_slice(body).map_err(bad_request)
 }
 
-/// Encodes an error like a node of a current cluster.
+/// Encodes an error like a node.
 fn error_response(problem: &Problem) -> HttpResponse {
     let mut body = json!(problem);
-    if has_feature_level(problem) {
+    if problem.kind == "bad-request" {
         body["feature_level"] = LEVEL.into();
     }
     json_response(problem.status, &body)

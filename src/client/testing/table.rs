@@ -8,7 +8,6 @@ use oarlock_core::time::{Grace, LockDelay, Period, Ttl, Wait};
 
 use super::ticks::{TakenTick, start_time, take_tick};
 use crate::acquire::validation::{RESERVED_KEYS, bad_request, check, check_acquire_many};
-use crate::error::forced_detail;
 use crate::lock::once::tick_of_now;
 use crate::request::id::request_id;
 use crate::stream::{Place, WatchEvent};
@@ -27,11 +26,16 @@ pub(super) fn problem(kind: &str, status: u16, detail: String) -> Box<Problem> {
 /// `reason` is that of a force release.
 pub(super) fn lease_gone(lock: &str, cause: &str, reason: Option<&str>) -> Problem {
     let detail = match reason {
-        Some(reason) => forced_detail(lock, reason),
+        Some(reason) => format!("the lease on `{lock}` ended: it was force-released: {reason}"),
         None => format!("the lease on `{lock}` ended: {cause}"),
     };
     let problem = Problem::new("lease-gone", "The lease ended", 410, detail);
-    Problem { lock: Some(lock.to_owned()), how: Some(cause.to_owned()), ..problem }
+    Problem {
+        lock: Some(lock.to_owned()),
+        how: Some(cause.to_owned()),
+        reason: reason.map(str::to_owned),
+        ..problem
+    }
 }
 
 /// A held or waiting lease. Times are in milliseconds on the table's clock.
@@ -393,8 +397,7 @@ impl Table {
             token_ceiling: self.last_token,
             revision: last_event.map(|event| event.revision),
             why: Some(why),
-            value: None,
-            staleness_ms: None,
+            ..Lock::default()
         }
     }
 

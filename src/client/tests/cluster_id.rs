@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use oarlock_client::wire::AcquireRequest;
-use oarlock_client::{ByteStream, Change, Client, ClientError, Identity, Options};
+use oarlock_client::{ByteStream, Client, ClientError, Identity, Options};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::io::{DuplexStream, duplex};
 use tokio::task::JoinSet;
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 const OWN: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 const OTHER: &str = "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb";
+const THIRD: &str = "cccccccccccccccccccccccccccccccc";
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 const RELEASED: &str = r#"{"released":true,"lease_id":"1","lock":"a"}"#;
@@ -32,6 +33,8 @@ enum Listener {
     Dev,
     /// A node of this cluster behind a proxy that drops the ID from requests.
     Stripped(&'static str),
+    /// The same for a cluster that was restored from [`THIRD`], which was restored from [`OWN`].
+    RestoredAndStripped(&'static str),
     /// Responds with this status and body, once, and is then a node of the own cluster.
     Gateway(u16, &'static str),
     /// A node of the own cluster behind a gateway that routes only `/v1/`.
@@ -104,6 +107,14 @@ impl Network {
                 let headers = format!("oarlock-cluster: {id}\r\noarlock-restored-from: {OWN}\r\n");
                 return Some(response(200, &headers, RELEASED));
             }
+            Listener::RestoredAndStripped(id) => {
+                let sources = format!("oarlock-restored-from: {THIRD},{OWN}\r\n");
+                return Some(response(
+                    200,
+                    &format!("oarlock-cluster: {id}\r\n{sources}"),
+                    RELEASED,
+                ));
+            }
             Listener::Node(id) | Listener::Restored(id) => {
                 (id, presented.is_none_or(|presented| presented == id))
             }
@@ -160,9 +171,10 @@ async fn client_that_finds(listeners: &[Listener]) -> (Network, Client) {
     (network, client)
 }
 
-fn assert_names_both_clusters(error: &ClientError) {
+fn assert_says_to_restart(error: &ClientError) {
     let message = error.to_string();
     assert!(message.contains(OWN) && message.contains(OTHER), "{message}");
+    assert!(message.ends_with("restart this program") && error.is_cluster_replaced(), "{message}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,85 +187,51 @@ async fn client_skips_node_of_another_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_changes_cluster_after_whole_timeout_of_rejections() {
-    let (network, client) = client_that_finds(&[Listener::Node(OTHER); 3]).await;
-    let bound_client = client.bound_to_cluster();
-
-    let started_at = Instant::now();
-    let error = call(&client).await.expect_err("every endpoint rejects the call");
-    assert!(matches!(error, ClientError::Unreachable(_)) && error.is_cluster_replaced(), "{error}");
-    assert_names_both_clusters(&error);
-    assert!(started_at.elapsed() >= TIMEOUT);
-
-    let error = call(&bound_client).await.expect_err("a bound clone never changes");
-    assert!(error.is_cluster_replaced(), "{error}");
-    assert_eq!(network.executed_by(OTHER), 0);
-    call(&client).await.expect("the next call uses the new cluster");
-}
-
-#[tokio::test(start_paused = true)]
-async fn client_changes_to_dev_cluster_and_then_has_no_id() {
-    let (_network, client) = client_that_finds(&[Listener::Dev]).await;
-    assert!(call(&client).await.expect_err("the call is rejected").is_cluster_replaced());
-    call(&client).await.expect("the next call uses the new cluster");
-    assert_eq!(client.cluster_id(), None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn endpoint_that_does_not_reject_prevents_change_of_cluster() {
-    for own_endpoint in [Listener::Silent, Listener::Closed, Listener::Dev] {
-        let (network, client) = client_that_finds(&[Listener::Node(OTHER), own_endpoint]).await;
-        for _ in 0..2 {
-            let error = call(&client).await.expect_err("the own cluster is down");
-            assert!(!error.is_cluster_replaced(), "{error}");
-            assert_names_both_clusters(&error);
+async fn client_never_uses_replacement_and_says_to_restart() {
+    for second in [Listener::Node(OTHER), Listener::Silent, Listener::Closed] {
+        let (network, client) = client_that_finds(&[Listener::Node(OTHER), second]).await;
+        for _ in 0..3 {
+            let started_at = Instant::now();
+            assert_says_to_restart(&call(&client).await.expect_err("the own cluster is gone"));
+            assert!(started_at.elapsed() >= TIMEOUT, "a foreign response ends no call");
         }
         assert_eq!(network.executed_by(OTHER), 0);
+
+        network.set(&[Listener::Node(OWN); 2]);
+        call(&client).await.expect("the own cluster is back");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn endpoint_that_becomes_silent_prevents_change_of_cluster() {
-    let (network, client) = client_that_finds(&[Listener::Node(OTHER)]).await;
-    let own_node_returns_without_leader = async {
-        tokio::time::sleep(TIMEOUT / 2).await;
-        network.set(&[Listener::Silent]);
-    };
-    let (result, ()) = tokio::join!(call(&client), own_node_returns_without_leader);
-    assert!(!result.expect_err("no node responds").is_cluster_replaced());
-}
-
-/// Starts a call every `interval`, and returns the time until one has succeeded.
-async fn time_until_success(client: &Client, interval: Duration) -> Duration {
-    let started_at = Instant::now();
+async fn every_call_of_busy_client_says_to_restart() {
+    let (_network, client) = client_that_finds(&[Listener::Node(OTHER)]).await;
     let mut calls = JoinSet::new();
-    while started_at.elapsed() < 10 * TIMEOUT {
+    for _ in 0..5_000 {
         let client = client.clone();
-        calls.spawn(async move { call(&client).await });
-        tokio::time::sleep(interval).await;
-        while let Some(result) = calls.try_join_next() {
-            if result.expect("no panic").is_ok() {
-                return started_at.elapsed();
-            }
-        }
+        calls.spawn(async move { client.inspect("a", false).await });
     }
-    panic!("no call has succeeded");
+    for result in calls.join_all().await {
+        assert_says_to_restart(&result.expect_err("the own cluster is gone"));
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn busy_client_changes_cluster_but_not_before_its_timeout() {
-    let outage = TIMEOUT + Duration::from_secs(2);
-    for (own_node, interval_ms) in [(Listener::Silent, 100), (Listener::Closed, 40)] {
-        let (network, client) = client_that_finds(&[own_node]).await;
-        let cluster_is_emptied = async {
-            tokio::time::sleep(outage).await;
-            network.set(&[Listener::Node(OTHER)]);
-        };
+async fn call_that_its_caller_ends_logs_both_clusters() {
+    let (_network, client) = client_that_finds(&[Listener::Node(OTHER)]).await;
+    let log = tempfile::NamedTempFile::new().expect("a file is created");
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().expect("the file opens"));
+    let _guard = tracing::subscriber::set_default(subscriber.finish());
 
-        let calls = time_until_success(&client, Duration::from_millis(interval_ms));
-        let (elapsed, ()) = tokio::join!(calls, cluster_is_emptied);
-        assert!(elapsed + Duration::from_secs(1) >= outage + TIMEOUT, "{elapsed:?}");
-    }
+    tokio::time::timeout(TIMEOUT / 3, call(&client)).await.expect_err("the call still retries");
+    let text = std::fs::read_to_string(log.path()).expect("the file is readable");
+    assert!([OWN, OTHER, "restart this program"].iter().all(|part| text.contains(part)), "{text}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_follows_restore_behind_gateway_that_drops_its_id() {
+    let (_network, client) = client_that_finds(&[Listener::RestoredAndStripped(OTHER)]).await;
+    call(&client).await.expect("the response lists the own cluster");
+    assert_eq!(client.cluster_id(), OTHER.parse().ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -276,7 +254,7 @@ async fn client_with_named_cluster_never_changes() {
     network.set(&[Listener::Node(OTHER)]);
     let client = network.client(Identity::default().with_cluster(OWN.parse().expect("an ID")));
     for _ in 0..2 {
-        assert_names_both_clusters(&call(&client).await.expect_err("the call is rejected"));
+        assert_says_to_restart(&call(&client).await.expect_err("the call is rejected"));
     }
     assert_eq!(network.executed_by(OTHER), 0);
 
@@ -285,21 +263,23 @@ async fn client_with_named_cluster_never_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_with_named_cluster_recovers_after_second_restore() {
+async fn client_that_has_followed_a_restore_rejects_another_of_the_same_backup() {
     let network = Network::default();
     network.set(&[Listener::Restored(OTHER)]);
     let client = network.client(Identity::default().with_cluster(OWN.parse().expect("an ID")));
     call(&client).await.expect("the first restore accepts the named ID");
 
-    network.set(&[Listener::Restored("cccccccccccccccccccccccccccccccc")]);
-    assert!(call(&client).await.expect_err("the restores are unrelated").is_cluster_replaced());
-    call(&client).await.expect("the second restore accepts the named ID");
+    network.set(&[Listener::Restored(THIRD)]);
+    for _ in 0..2 {
+        assert!(call(&client).await.expect_err("the restores are unrelated").is_cluster_replaced());
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_ends_with_change_of_cluster_and_is_not_cleaned_up_there() {
+async fn wait_outlasts_foreign_responses_and_is_not_cleaned_up_there() {
     let (network, client) = client_that_finds(&[Listener::Node(OWN)]).await;
-    let request = AcquireRequest { wait_ms: Some(3_000_000), ..AcquireRequest::default() };
+    let wait = 20 * TIMEOUT;
+    let request = AcquireRequest { wait_ms: Some(wait.as_secs() * 1_000), ..Default::default() };
     let cluster_is_emptied = async {
         tokio::time::sleep(TIMEOUT).await;
         network.set(&[Listener::Node(OTHER)]);
@@ -307,23 +287,21 @@ async fn wait_ends_with_change_of_cluster_and_is_not_cleaned_up_there() {
 
     let started_at = Instant::now();
     let (result, ()) = tokio::join!(client.acquire("a", request), cluster_is_emptied);
-    let error = result.expect_err("the wait ends");
-    assert!(matches!(error, ClientError::Unknown(_)) && error.is_cluster_replaced(), "{error}");
-    assert!(started_at.elapsed() < 4 * TIMEOUT);
+    assert_says_to_restart(&result.expect_err("the wait ends"));
+    assert!(started_at.elapsed() >= wait);
 
     client.given_back().await;
     assert_eq!(network.executed_by(OTHER), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn watch_fails_at_change_of_cluster_and_then_reports_gap() {
+async fn watch_never_continues_at_another_cluster() {
     let (network, client) = client_that_finds(&[Listener::Node(OTHER)]).await;
     let mut watch = client.watch("", Some(7));
-    assert_names_both_clusters(&watch.next_change().await.expect_err("the watch is rejected"));
-
-    assert_eq!(watch.next_change().await.expect("the watch continues"), Change::Gap);
-    let executed = network.executed.lock().expect("no panic").pop().expect("a request");
-    assert_eq!(executed, (OTHER, "GET /v1/watch?prefix= HTTP/1.1".to_owned()));
+    for _ in 0..2 {
+        assert_says_to_restart(&watch.next_change().await.expect_err("the watch is rejected"));
+    }
+    assert_eq!(network.executed_by(OTHER), 0);
 }
 
 const GATEWAY_PAGES: [(u16, &str); 7] = [

@@ -95,9 +95,9 @@ impl Node {
         if path.starts_with("/v1/locks") && self.is_busy.load(Relaxed) {
             return Some(
                 "HTTP/1.1 200 x\r\ncontent-type: text/event-stream\r\n\r\nevent: queued\ndata: \
-                 {\"lease_id\":\"lease0\",\"lock\":\"lock0\",\"position\":1,\"estimate_ms\":null,\"why\":\
-                 {\"cause\":\"held\",\"text\":\"\",\"holders\":[],\"ahead\":0,\"reopens_in_ms\":null,\
-                 \"estimate_ms\":null}}\n\n"
+                 {\"lease_id\":\"lease0\",\"lock\":\"lock0\",\"position\":1,\"estimate_ms\":null,\
+                 \"freezes\":[],\"why\":{\"cause\":\"held\",\"text\":\"\",\"holders\":[],\
+                 \"ahead\":0,\"reopens_in_ms\":null,\"estimate_ms\":null}}\n\n"
                     .to_owned(),
             );
         }

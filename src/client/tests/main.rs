@@ -6,6 +6,5 @@ mod cluster_id;
 #[cfg(feature = "tower")]
 mod fence;
 mod guard;
-mod released;
 mod shared;
 mod silent_nodes;

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use oarlock_client::wire::{
-    AccessTokenRequest, AcquireManyRequest, AcquireRequest, HandOverRequest, InvitationRequest,
-    SessionRequest,
+    AccessTokenRequest, AcquireManyRequest, AcquireRequest, ClaimRequest, HandOverRequest,
+    InvitationRequest, SessionRequest,
 };
-use oarlock_client::{Client, ClientError, Identity, Options, Queued, request_id};
+use oarlock_client::{Client, ClientError, Identity, ListOptions, Options, Queued, request_id};
 use oarlock_crypto::provider;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -177,16 +177,16 @@ fn every_call() -> Vec<(&'static str, Ask)> {
     calls! {
         client => client.acquire("a", request(0));
         client => client.acquire("a", request(1_000));
-        client => client.acquire_many(AcquireManyRequest::default());
-        client => client.acquire_many(
-            AcquireManyRequest { wait_ms: Some(1_000), ..Default::default() }
+        client => client.acquire_locks(AcquireManyRequest::default().into(), |_| {});
+        client => client.acquire_locks(
+            AcquireManyRequest { wait_ms: Some(1_000), ..Default::default() }.into(), |_| {}
         );
         client => client.hand_over("0", HandOverRequest::default());
         client => client.renew("0");
         client => client.release("0");
         client => client.inspect("a", false);
-        client => client.list("", 1, None);
-        client => client.list_stale("", None);
+        client => client.list("", ListOptions { limit: Some(1), ..ListOptions::default() });
+        client => client.list("", ListOptions { stale: true, ..ListOptions::default() });
         client => client.force_release("a", None, "why", None);
         client => client.force_release("a", Some(7), "why", None);
         client => client.fence("a", 7);
@@ -329,7 +329,7 @@ async fn requests_of_one_client_run_concurrently() {
 
 #[tokio::test(start_paused = true)]
 async fn wait_fails_over_when_stream_stalls() {
-    let place = r#"{"lock":"a","position":1,"estimate_ms":null,"lease_id":"0a","why":{"cause":"held","text":"t","holders":[],"ahead":0,"reopens_in_ms":null,"estimate_ms":null}}"#;
+    let place = r#"{"lock":"a","position":1,"estimate_ms":null,"lease_id":"0a","freezes":[],"why":{"cause":"held","text":"t","holders":[],"ahead":0,"reopens_in_ms":null,"estimate_ms":null}}"#;
     let ping = || (Duration::from_secs(10), ": ping\n\n".to_owned());
     let queued = move || (Duration::from_millis(50), event("queued", place));
     let lost = Node::start(move |_| Reply::Events(vec![queued(), ping(), ping(), ping()])).await;
@@ -340,15 +340,16 @@ async fn wait_fails_over_when_stream_stalls() {
     let good = good.await;
     let (mut places, began) = (Vec::new(), Instant::now());
     let client = client_of(&[&lost, &good]);
-    let granted =
-        client.acquire_observed("a", request(3_600_000), |place| places.push(place)).await;
-    assert_eq!(granted.expect("the lock is granted").0.token, 7);
+    let locks = vec![ClaimRequest { name: "a".to_owned(), ..ClaimRequest::default() }];
+    let request = AcquireManyRequest { locks, wait_ms: Some(3_600_000), ..Default::default() };
+    let granted = client.acquire_locks(request.into(), |place| places.push(place)).await;
+    assert_eq!(granted.expect("the lock is granted").0.leases[0].token, 7);
     // Three pings, the idle timeout, and the wait at the second node.
     assert!(began.elapsed() < Duration::from_secs(30 + 15 + 16), "{:?}", began.elapsed());
     assert!(lost.received()[0].contains(r#""grace_ms":20000"#), "the grace outlasts the silence");
     assert_eq!(request_id_in(&lost.received()[0]), request_id_in(&good.received()[0]));
     let Queued { place, lease_id, .. } = places.last().expect("a position is reported");
-    assert_eq!((place.position, lease_id.as_deref()), (1, Some("0a")));
+    assert_eq!((place.position, lease_id.as_str()), (1, "0a"));
     assert!(!format!("{places:?}").contains("0a"), "a lease id is in no log");
 }
 

@@ -8,15 +8,12 @@ use tokio::time::{Instant, sleep};
 use crate::host::with_host;
 use crate::transport::connection::RawResponse;
 use crate::transport::nodes::Nodes;
-use crate::transport::replacement::{GAP_MAX, RESPONSE_MAX};
-use crate::wire::ProblemExtensions;
+use crate::wire::Problem;
 
 /// Initial backoff between rounds. Doubles up to [`BACKOFF_MAX`], with jitter.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff between rounds.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
-// The backoff alone must not interrupt a streak of rejections by another cluster.
-const _: () = assert!(BACKOFF_MAX.as_millis() + RESPONSE_MAX.as_millis() <= GAP_MAX.as_millis());
 /// Maximum `retry_after_ms` that is honoured, so that one faulty response cannot stall a long wait.
 /// Nodes send at most a second.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
@@ -71,8 +68,8 @@ pub(crate) fn retry_after(status: StatusCode, body: &[u8]) -> Option<Duration> {
         return None;
     }
 
-    let extensions: ProblemExtensions = serde_json::from_slice(body).ok()?;
-    Some(Duration::from_millis(extensions.retry_after_ms?).min(RETRY_AFTER_MAX))
+    let problem: Problem = serde_json::from_slice(body).ok()?;
+    Some(Duration::from_millis(problem.retry_after_ms?).min(RETRY_AFTER_MAX))
 }
 
 /// The time for which a request must not be sent again after a rate rejection.

@@ -5,42 +5,56 @@
 //! client's own. The client therefore sends the first cluster ID that it has received with every
 //! request, so that other clusters reject it, and checks the ID of every response.
 //!
-//! Each connection, call, lock and watch belongs to one [`ClusterBinding`]. When the client changes
-//! its cluster (see `replacement`), it ends that binding, and creates another for later calls.
-//! Nothing that began earlier can then use the new cluster, because it never learns the new ID.
+//! The client never changes its cluster. It cannot tell a replacement from an outage during which a
+//! foreign node responds, and using that node would give two holders. Such a response is only a failed
+//! attempt, and a call that ends with nothing else tells the operator to restart the program.
 
-use std::net::IpAddr;
+use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hyper::HeaderMap;
-use tokio::sync::SetOnce;
 
-use crate::transport::replacement::{ForeignCluster, RejectionStreak};
-use crate::wire::{CLUSTER_HEADER, ClusterId, RESTORED_FROM_HEADER};
+use crate::error::RESTART_ADVICE;
+use crate::wire::ClusterId;
 
 /// The client's attachment to one cluster, and to the clusters that are restored from it.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterBinding {
     // The standard mutex: it is never held across an await.
     state: Mutex<BindingState>,
-    end_reason: SetOnce<String>,
 }
 
 #[derive(Debug, Default)]
 struct BindingState {
-    /// `None` until a node has sent an ID. `oarlock dev`, fakes and older nodes never do.
+    /// `None` until a node has sent an ID. `oarlock dev` and fakes never do.
     id: Option<ClusterId>,
     has_reached_node: bool,
     /// The last response of another cluster, unless the client's own has responded since.
     last_foreign: Option<ForeignCluster>,
-    /// `None` unless another cluster has rejected the last attempt.
-    streak: Option<RejectionStreak>,
+}
+
+/// Another cluster than the client's, whose node has responded to a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ForeignCluster {
+    /// `None` for `oarlock dev`, which rejects a request without sending its own ID.
+    id: Option<ClusterId>,
+    /// The client's cluster at that time.
+    own_id: ClusterId,
+}
+
+impl fmt::Display for ForeignCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.id {
+            Some(id) => write!(f, "a node belongs to cluster {id}")?,
+            None => f.write_str("a node belongs to another cluster")?,
+        }
+        write!(f, ", but this client uses cluster {}", self.own_id)
+    }
 }
 
 impl ClusterBinding {
     pub(crate) fn new(id: Option<ClusterId>) -> Self {
-        let state = Mutex::new(BindingState { id, ..BindingState::default() });
-        Self { state, end_reason: SetOnce::new() }
+        Self { state: Mutex::new(BindingState { id, ..BindingState::default() }) }
     }
 
     fn state(&self) -> MutexGuard<'_, BindingState> {
@@ -54,15 +68,14 @@ impl ClusterBinding {
     /// Checks the head of a response, and adopts its ID if that is the first one, or belongs to a
     /// restore of the client's cluster. Fails if the response is from another cluster.
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), ForeignCluster> {
-        let id_in = |name| ClusterId::in_header(headers, &name);
-        let Some(response_id) = id_in(CLUSTER_HEADER) else { return Ok(()) };
+        let Some(response_id) = ClusterId::of_response(headers) else { return Ok(()) };
 
         // A new ID alone does not prove a restore. The node may not have seen the client's ID,
         // because the request was among the first, or because a proxy has dropped the header.
         let mut state = self.state();
         if let Some(own_id) = state.id
             && own_id != response_id
-            && id_in(RESTORED_FROM_HEADER) != Some(own_id)
+            && !own_id.is_restored_by(headers)
         {
             return Err(state.record_foreign(Some(response_id), own_id));
         }
@@ -85,44 +98,26 @@ impl ClusterBinding {
         self.state().record_node_response();
     }
 
-    /// Adds an attempt at this endpoint and address to the streak of rejections.
-    pub(super) fn extend_streak(&self, cluster: ForeignCluster, node: usize, address: IpAddr) {
-        let streak = &mut self.state().streak;
-        streak.take_if(|streak| streak.cluster != cluster || streak.is_interrupted());
-        streak.get_or_insert_with(|| RejectionStreak::new(cluster)).record(node, address);
-    }
-
-    /// Records an attempt that was no rejection by another cluster.
-    pub(super) fn end_streak(&self) {
-        self.state().streak = None;
-    }
-
-    pub(super) fn streak(&self) -> Option<RejectionStreak> {
-        self.state().streak.clone()
-    }
-
     /// Whether a node has ever responded, which shows that the endpoints are not simply wrong.
     pub(crate) fn has_reached_node(&self) -> bool {
         self.state().has_reached_node
     }
 
-    /// The other cluster that has responded since the last response of the client's own.
-    pub(crate) fn last_foreign(&self) -> Option<ForeignCluster> {
-        self.state().last_foreign
+    /// Names both clusters and the remedy, if another cluster has responded since the last response
+    /// of the client's own.
+    pub(crate) fn foreign_hint(&self) -> Option<String> {
+        Some(format!("{}; {RESTART_ADVICE}", self.state().last_foreign?))
     }
 
-    /// Ends all calls, locks and watches of this binding. The first reason stays.
-    pub(super) fn end(&self, reason: String) {
-        let _ = self.end_reason.set(reason);
-    }
-
-    pub(crate) fn end_reason(&self) -> Option<&str> {
-        self.end_reason.get().map(String::as_str)
-    }
-
-    /// Completes with the reason once the client has changed its cluster.
-    pub(crate) async fn ended(&self) -> &str {
-        self.end_reason.wait().await
+    /// Completes the message of a call that has reached its deadline with [`Self::foreign_hint`].
+    pub(crate) fn explain(&self, message: String) -> String {
+        match self.state().last_foreign {
+            None => message,
+            Some(foreign) if message.contains(&foreign.to_string()) => {
+                format!("{message}; {RESTART_ADVICE}")
+            }
+            Some(foreign) => format!("{message}; {foreign}; {RESTART_ADVICE}"),
+        }
     }
 }
 
@@ -130,7 +125,6 @@ impl BindingState {
     fn record_node_response(&mut self) {
         self.has_reached_node = true;
         self.last_foreign = None;
-        self.streak = None;
     }
 
     fn record_foreign(&mut self, id: Option<ClusterId>, own_id: ClusterId) -> ForeignCluster {
@@ -143,6 +137,7 @@ pub(crate) mod tests {
     use hyper::header::HeaderValue;
 
     use super::*;
+    use crate::wire::{CLUSTER_HEADER, RESTORED_FROM_HEADER};
 
     /// The ID that consists of this digit.
     pub(crate) fn id(digit: u8) -> ClusterId {
@@ -174,13 +169,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn third_cluster_restarts_the_streak() {
-        let binding = ClusterBinding::new(Some(id(b'a')));
-        for digit in *b"bc" {
-            let cluster = ForeignCluster { id: Some(id(digit)), own_id: id(b'a') };
-            binding.extend_streak(cluster, 0, [127, 0, 0, 1].into());
-            assert_eq!(binding.streak().map(|streak| streak.cluster), Some(cluster));
-        }
+    fn own_id_may_be_anywhere_in_the_list_of_sources() {
+        let mut headers = head(b'd', Some(b'c'));
+        let list = HeaderValue::try_from(format!("{}, {}", id(b'b'), id(b'a')));
+        headers.append(RESTORED_FROM_HEADER, list.expect("a valid header"));
+        assert_eq!(ClusterBinding::new(Some(id(b'a'))).check(&headers), Ok(()));
     }
 
     #[test]

@@ -16,7 +16,6 @@ use hyper::Method;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::error::ClientError;
 use crate::transport::connection::{AttemptError, SendState};
 
 /// Concurrent requests per lane. A node serves this many at a time on a multiplexed connection.
@@ -79,16 +78,16 @@ impl RequestBudget {
         &self,
         lane: Lane,
         deadline: Instant,
-    ) -> Result<SemaphorePermit<'_>, ClientError> {
+    ) -> Result<SemaphorePermit<'_>, String> {
         let budget = if lane == Lane::Holding { &self.holding } else { &self.ordinary };
 
         // The semaphore is never closed, so only the deadline can fail this.
         match timeout_at(deadline, budget.acquire()).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(ClientError::Unreachable(format!(
+            Ok(Err(_)) | Err(_) => Err(format!(
                 "the request was not sent, because {REQUESTS_MAX} earlier requests of this client \
                  were still in progress"
-            ))),
+            )),
         }
     }
 }

@@ -1,8 +1,7 @@
 //! A persistent HTTP/1.1 connection to one node, and the errors of a single attempt.
 
-use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use hyper::http::request::Builder;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::auth::credentials::AcceptanceReport;
 use crate::auth::identity::Identity;
@@ -22,8 +21,7 @@ use crate::error::{PROXY_LOGIN, response_error};
 use crate::net::dial::DialOptions;
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::rejected_certificate_advice;
-use crate::transport::binding::ClusterBinding;
-use crate::transport::replacement::ForeignCluster;
+use crate::transport::binding::{ClusterBinding, ForeignCluster};
 use crate::wire::{CLUSTER_HEADER, Problem};
 
 /// Maximum size of a response body. A page of a listing is far smaller.
@@ -47,10 +45,9 @@ pub(crate) enum AttemptError {
     CertRejected(String),
     /// The node responded with status 429. Other copies of the request may still be applied.
     Busy(RawResponse),
-    /// A node of another cluster responded at this address.
+    /// A node of another cluster responded.
     Foreign {
         cluster: ForeignCluster,
-        address: IpAddr,
         /// Whether it has rejected the client's ID. Otherwise it has executed the request, and may
         /// be a restore of the client's cluster behind a proxy that drops a header.
         is_rejection: bool,
@@ -84,8 +81,6 @@ pub(crate) struct SendState {
     was_sent: AtomicBool,
     was_lost: AtomicBool,
     has_new_connection: AtomicBool,
-    /// When the attempt has left the client's own queues, and begun to connect or to send.
-    active_since: OnceLock<Instant>,
 }
 
 impl SendState {
@@ -96,19 +91,12 @@ impl SendState {
 
     /// Records that the request is being sent.
     pub(crate) fn record_sent(&self) {
-        self.active_since.get_or_init(Instant::now);
         self.was_sent.store(true, Relaxed);
     }
 
     /// Records that the attempt opens a connection instead of reusing one.
     pub(crate) fn record_new_connection(&self) {
-        self.active_since.get_or_init(Instant::now);
         self.has_new_connection.store(true, Relaxed);
-    }
-
-    /// The time for which the attempt has been waiting for the network or the node.
-    pub(crate) fn time_active(&self) -> Duration {
-        self.active_since.get().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     pub(crate) fn has_new_connection(&self) -> bool {
@@ -134,8 +122,6 @@ pub(crate) struct HttpConnection {
     target_prefix: String,
     /// The headers of every request.
     headers: HeaderMap,
-    /// The address of the node, or of the proxy in front of it.
-    peer: IpAddr,
     /// The cluster whose responses this connection accepts.
     pub(crate) binding: Arc<ClusterBinding>,
     /// Generation of the identity that opened the connection.
@@ -184,14 +170,13 @@ impl HttpConnection {
             headers.insert(HeaderName::from_static(name), value);
         }
 
-        let (stream, peer) = identity.open_stream(endpoint, options).await?;
+        let stream = identity.open_stream(endpoint, options).await?;
         let sender = start_http(stream).await?;
 
         Ok(Self {
             sender,
             target_prefix: identity.target_prefix(endpoint),
             headers,
-            peer,
             identity_generation: identity.generation,
             // `Nodes` sets these two for a connection to a node.
             binding: Arc::default(),
@@ -253,7 +238,7 @@ impl HttpConnection {
 
         if let Err(cluster) = self.binding.check(response.headers()) {
             let is_rejection = response.status() == StatusCode::MISDIRECTED_REQUEST;
-            return Err(AttemptError::Foreign { cluster, address: self.peer, is_rejection });
+            return Err(AttemptError::Foreign { cluster, is_rejection });
         }
         if is_event_stream(&response) {
             self.binding.record_node_response();
@@ -287,7 +272,7 @@ impl HttpConnection {
             && problem().is_some_and(|problem| problem.kind == "wrong-cluster")
             && let Some(cluster) = self.binding.record_anonymous_rejection()
         {
-            return Err(AttemptError::Foreign { cluster, address: self.peer, is_rejection: true });
+            return Err(AttemptError::Foreign { cluster, is_rejection: true });
         }
 
         let is_from_node = if status.is_success() {

@@ -27,25 +27,21 @@
 //! attempt through [`hedge`], which waits for the end of the pause.
 
 use std::future::{Future, poll_fn};
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use oarlock_core::timing::HEDGE_DELAY;
 use oarlock_text::jwt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{CERTIFICATE_REJECTED, ClientError, response_error};
 use crate::net::dns;
 use crate::transport::backoff::{Backoff, RatePause};
-use crate::transport::binding::ClusterBinding;
 use crate::transport::budget::HEDGED_ATTEMPTS_MAX;
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
 use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
-use crate::transport::replacement::ForeignCluster;
 
 /// Resend interval of a renewal or release, unless its lease has too little time for that.
 pub(crate) const RESEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,8 +60,6 @@ const WRITE_TIME_LEFT_MIN: Duration = Duration::from_millis(200);
 pub(crate) struct HedgeConfig {
     /// Deadline for all attempts.
     pub(crate) deadline: Instant,
-    /// The client's timeout, which excludes any wait for a lock.
-    pub(crate) timeout: Duration,
     /// Time without a response after which the next node is tried as well.
     pub(crate) hedge_delay: Duration,
     /// Time without a response after which an attempt has failed.
@@ -125,15 +119,9 @@ pub(crate) struct AttemptLog {
     reasons: Vec<(usize, String)>,
     /// Whether an attempt without a definite response may still take effect.
     pub(crate) is_ambiguous: bool,
-    /// Whether the request continues a named holder's wait, whose connection has just been closed.
-    pub(crate) replaces_wait: bool,
     rate_pause: RatePause,
     /// Receives `is_ambiguous` when the request ends or is cancelled.
     copies: CopyTracker,
-    /// The cluster of the request.
-    binding: Arc<ClusterBinding>,
-    /// When the first attempt has started.
-    started_at: Option<Instant>,
 }
 
 impl Drop for AttemptLog {
@@ -145,31 +133,12 @@ impl Drop for AttemptLog {
 }
 
 impl AttemptLog {
-    pub(crate) fn new(binding: Arc<ClusterBinding>, copies: CopyTracker) -> Self {
-        Self {
-            reasons: Vec::new(),
-            is_ambiguous: false,
-            replaces_wait: false,
-            rate_pause: RatePause::default(),
-            copies,
-            binding,
-            started_at: None,
-        }
+    pub(crate) fn new(copies: CopyTracker) -> Self {
+        Self { reasons: Vec::new(), is_ambiguous: false, rate_pause: RatePause::default(), copies }
     }
 
     /// Records the failure of an attempt, which replaces any earlier failure of the same node.
     pub(crate) fn add(&mut self, node: usize, reason: String) {
-        self.binding.end_streak();
-        self.set_reason(node, reason);
-    }
-
-    /// Like [`Self::add`], for the response of another cluster.
-    fn add_foreign(&mut self, node: usize, address: IpAddr, cluster: ForeignCluster) {
-        self.binding.extend_streak(cluster, node, address);
-        self.set_reason(node, cluster.to_string());
-    }
-
-    fn set_reason(&mut self, node: usize, reason: String) {
         match self.reasons.iter_mut().find(|(failed_node, _)| *failed_node == node) {
             Some((_, last_reason)) => *last_reason = reason,
             None => self.reasons.push((node, reason)),
@@ -191,13 +160,6 @@ impl AttemptLog {
         config.allows_rate_retry(retry_at)
     }
 
-    /// Whether a 429 is the result of the request. It is not while an earlier attempt or the
-    /// replaced wait may be queued: the node counts either toward the quota `waiting` until it
-    /// detects that the connection has closed.
-    pub(crate) fn is_quota_final(&self) -> bool {
-        !self.is_ambiguous && !self.replaces_wait
-    }
-
     fn has_failure_of(&self, node: usize) -> bool {
         self.reasons.iter().any(|(failed_node, _)| *failed_node == node)
     }
@@ -209,11 +171,7 @@ impl AttemptLog {
         if let Some(hint) = nodes.quorum_hint.text() {
             message = format!("{hint} ({message})");
         }
-        self.error_with(message)
-    }
-
-    /// Like [`Self::error`], with this message.
-    pub(crate) fn error_with(&self, message: String) -> ClientError {
+        let message = nodes.binding.explain(message);
         if self.is_ambiguous {
             ClientError::Unknown(message)
         } else {
@@ -316,7 +274,6 @@ pub(crate) async fn hedge<T, F>(
 where
     F: Future<Output = Result<T, AttemptError>>,
 {
-    attempt_log.started_at.get_or_insert_with(Instant::now);
     let mut call = HedgedCall {
         nodes,
         config,
@@ -349,11 +306,6 @@ where
         // TLS.
         if let Some(error) = call.configuration_error(now) {
             return Err(error);
-        }
-
-        if let Some(reason) = call.check_for_replacement(now) {
-            call.log_unfinished_attempts();
-            return Err(call.attempt_log.error_with(reason));
         }
 
         if now >= config.deadline || nodes.count() == 0 {
@@ -451,37 +403,6 @@ impl<F> HedgedCall<'_, F> {
             return Some(ClientError::certificate_rejected(reason));
         }
         None
-    }
-
-    /// Changes the client's cluster if this call shows that another has replaced it. Returns the
-    /// reason for ending the call, also if another call has made the change.
-    fn check_for_replacement(&self, now: Instant) -> Option<String> {
-        let AttemptLog { binding, started_at, .. } = &*self.attempt_log;
-        if let Some(reason) = binding.end_reason() {
-            return Some(reason.to_owned());
-        }
-
-        // The deadline of an ordinary call is its timeout. A wait has a later one.
-        let HedgeConfig { deadline, timeout, .. } = self.config;
-        let has_lasted_timeout =
-            now >= deadline || started_at.is_some_and(|at| now.duration_since(at) >= timeout);
-        if !has_lasted_timeout || self.has_silent_attempt() {
-            return None;
-        }
-
-        let streak = binding.streak()?;
-        let first_hops: Vec<String> =
-            (0..self.nodes.count()).map(|node| self.nodes.first_hop(node)).collect();
-        if !streak.shows_replacement(&first_hops, timeout) {
-            return None;
-        }
-        Some(self.nodes.change_cluster(binding, streak.cluster))
-    }
-
-    /// Whether a node has been unresponsive for long. It may belong to the client's cluster.
-    fn has_silent_attempt(&self) -> bool {
-        let silent_after = HEDGE_DELAY * RECONNECT_AFTER_DELAYS;
-        self.in_flight.iter().any(|attempt| attempt.send_state.time_active() >= silent_after)
     }
 
     /// Returns the first rejection of the client certificate, once every node was tried and none
@@ -664,11 +585,7 @@ impl<F> HedgedCall<'_, F> {
 
         let reason = error.to_string();
         match error {
-            AttemptError::Foreign { cluster, address, .. } => {
-                self.attempt_log.add_foreign(node, address, cluster);
-                self.try_next_node(node);
-                return;
-            }
+            AttemptError::Foreign { .. } => {}
             AttemptError::Busy(response) => {
                 // The node has responded, so it accepts the client certificate.
                 self.is_certificate_accepted = true;
@@ -685,7 +602,7 @@ impl<F> HedgedCall<'_, F> {
                 // A 429 (a limit is reached) comes from a healthy node, and ends the call as a
                 // rejection. That promises that nothing was applied, so keep retrying while another
                 // copy can take effect: the limit may clear.
-                if self.attempt_log.is_quota_final() && self.in_flight.is_empty() {
+                if !self.attempt_log.is_ambiguous && self.in_flight.is_empty() {
                     self.nodes.promote(node);
                     self.busy_response = Some(response);
                     return;
@@ -709,14 +626,10 @@ impl<F> HedgedCall<'_, F> {
         self.attempt_log.is_ambiguous |= self.config.is_write;
     }
 
+    /// Continues at the next node without a hedging delay.
     fn record_failure(&mut self, node: usize, reason: String) {
         self.attempt_log.add(node, reason);
-        self.try_next_node(node);
-    }
-
-    /// Continues at the next node without a hedging delay.
-    fn try_next_node(&mut self, failed_node: usize) {
-        self.nodes.demote(failed_node);
+        self.nodes.demote(node);
         self.schedule_next_attempt(Instant::now(), Duration::ZERO);
     }
 
@@ -759,7 +672,7 @@ impl<F> HedgedCall<'_, F> {
 
             // Do not let an attempt that has only just started overwrite the node's earlier error.
             if self.had_fair_time(unresponsive_since) || !self.attempt_log.has_failure_of(node) {
-                self.attempt_log.set_reason(node, no_response_message(unresponsive_since));
+                self.attempt_log.add(node, no_response_message(unresponsive_since));
             }
         }
     }
@@ -797,8 +710,11 @@ impl<F> Drop for HedgedCall<'_, F> {
         if self.in_flight.iter().any(|attempt| attempt.send_state.was_sent()) {
             self.record_unanswered_copy();
         }
-        if self.has_silent_attempt() {
-            self.attempt_log.binding.end_streak();
+        // A caller that drops the call at a deadline of its own gets no error that could say this.
+        if self.winner.is_none()
+            && let Some(hint) = self.nodes.binding.foreign_hint()
+        {
+            tracing::warn!("a request to oarlock has ended without a result: {hint}");
         }
 
         for attempt in &self.in_flight {
@@ -829,6 +745,8 @@ mod tests {
 
     use hyper::StatusCode;
 
+    use oarlock_core::timing::HEDGE_DELAY;
+
     use super::*;
     use crate::auth::identity::Identity;
     use crate::transport::backoff::{BACKOFF_MAX, BACKOFF_MIN, RETRY_AFTER_MAX, jitter};
@@ -843,7 +761,6 @@ mod tests {
             (deadline_after(Duration::from_secs(15)), Duration::from_secs(12));
         HedgeConfig {
             deadline,
-            timeout: Duration::from_secs(15),
             hedge_delay: HEDGE_DELAY,
             idle_timeout,
             resend_interval: None,

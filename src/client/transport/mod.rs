@@ -11,7 +11,7 @@
 //!
 //! - `hedge` sends a request to one node after another, until an attempt has a final response.
 //! - `backoff` computes the delays between attempts.
-//! - `binding` keeps the client to one cluster, and `replacement` detects that it is gone.
+//! - `binding` keeps the client to one cluster.
 //! - `copies` tracks whether an attempt may still take effect after its request has ended.
 //! - `quorum_hint` collects the evidence of a lost quorum for error messages.
 //! - `nodes` ranks the endpoints by their recent responses, and pools their connections.
@@ -31,6 +31,5 @@ pub(crate) mod hedge;
 pub(crate) mod multiplex;
 pub(crate) mod nodes;
 pub(crate) mod quorum_hint;
-pub(crate) mod replacement;
 pub(crate) mod socket;
 pub(crate) mod wait_budget;

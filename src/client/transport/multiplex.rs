@@ -9,8 +9,8 @@
 //!
 //! The node serves the requests concurrently; see `/v1/calls` in `docs/api/writing-a-client.md`.
 //! Only a numbered request, whose response may arrive out of order, can wait for a lock here, and
-//! only briefly. It then continues on a dedicated connection. If an old node or a proxy rejects the
-//! upgrade, every request uses a dedicated connection.
+//! only briefly. It then continues on a dedicated connection. If a proxy rejects the upgrade,
+//! every request uses a dedicated connection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -145,7 +145,7 @@ impl MultiplexedConnection {
 
         // The cause of a failure does not matter: requests continue on dedicated connections.
         let options = DialOptions { address_offset, ..DialOptions::default() };
-        let (mut socket, _peer) = identity.open_stream(endpoint, options).await.ok()?;
+        let mut socket = identity.open_stream(endpoint, options).await.ok()?;
         let sent_id = binding.id();
         let upgrading = upgrade(&mut socket, endpoint.address(), identity, sent_id);
         let Ok(Ok(head)) = timeout(UPGRADE_TIMEOUT, upgrading).await else { return None };
@@ -163,7 +163,7 @@ impl MultiplexedConnection {
         let inner = Arc::<MultiplexInner>::default();
         inner.state().last_number = supports_numbers.then_some(0);
         inner.state().used_at = since_boot();
-        inner.state().cluster_id = ClusterId::in_header(&headers, &CLUSTER_HEADER).or(sent_id);
+        inner.state().cluster_id = ClusterId::of_response(&headers).or(sent_id);
 
         tokio::spawn(serve(CloseGuard(Arc::clone(&inner)), socket));
         Some(Self(inner))

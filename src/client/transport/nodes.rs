@@ -15,7 +15,6 @@ use tokio::time::Instant;
 use crate::auth::credentials::Credentials;
 use crate::auth::identity::Identity;
 use crate::clock::since_boot;
-use crate::error::CLUSTER_REPLACED;
 use crate::host::with_host;
 use crate::net::dial::DialOptions;
 use crate::net::dns;
@@ -25,15 +24,13 @@ use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, HttpConnection};
 use crate::transport::multiplex::MultiplexedConnection;
 use crate::transport::quorum_hint::QuorumHint;
-use crate::transport::replacement::ForeignCluster;
-use crate::wire::ClusterId;
 
 /// Maximum number of pooled idle connections.
 const IDLE_MAX: usize = 32;
 /// Number of in-flight requests to one node at which the client starts multiplexing.
 const MULTIPLEX_FROM: usize = 4;
-/// Interval for retrying multiplexing with a node that did not offer it. The node may have been
-/// upgraded.
+/// Interval for retrying multiplexing with a node that did not offer it. A proxy may have been
+/// reconfigured.
 const UPGRADE_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Time for which a failed endpoint is not preferred even if it is the leader. It may be reachable
 /// for its peers but not for this client.
@@ -96,15 +93,12 @@ struct NodesState {
     /// The leader's endpoint, if known. Responses from other nodes do not displace it from first
     /// place.
     leader: Option<usize>,
-    /// The cluster of the calls that start now.
-    binding: Arc<ClusterBinding>,
 }
 
 /// The endpoints of a cluster. A node is identified by the index of its endpoint.
 pub(crate) struct Nodes {
     endpoints: Vec<Node>,
-    /// The cluster that the user has named. The client changes to no other ID.
-    named_cluster: Option<ClusterId>,
+    pub(crate) binding: Arc<ClusterBinding>,
     pub(crate) request_budget: RequestBudget,
     pub(crate) credentials: Credentials,
     pub(crate) quorum_hint: QuorumHint,
@@ -129,7 +123,6 @@ impl Nodes {
             endpoint_states: endpoints.iter().map(|_| EndpointState::default()).collect(),
             pool: Vec::new(),
             leader: None,
-            binding: Arc::new(ClusterBinding::new(named_cluster)),
         };
 
         // The phase is used modulo the renewal interval, so the bound only has to be large.
@@ -138,7 +131,7 @@ impl Nodes {
 
         Self {
             endpoints,
-            named_cluster,
+            binding: Arc::new(ClusterBinding::new(named_cluster)),
             request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
             quorum_hint: QuorumHint::default(),
@@ -164,34 +157,6 @@ impl Nodes {
     /// The `host:port` of the node, or of the proxy in front of it.
     pub(crate) fn first_hop(&self, node: usize) -> String {
         self.credentials.get().first_hop(&self.endpoints[node].endpoint).to_owned()
-    }
-
-    pub(crate) fn binding(&self) -> Arc<ClusterBinding> {
-        Arc::clone(&self.state().binding)
-    }
-
-    /// Ends everything that belongs to `binding`, and lets later calls use the cluster that has
-    /// replaced it. Returns the reason for the failed call.
-    ///
-    /// A client with a named cluster only returns to that ID, if it has followed a restore. Another
-    /// restore of the same backup accepts the named ID, but not that of the first restore.
-    pub(super) fn change_cluster(
-        &self,
-        binding: &Arc<ClusterBinding>,
-        replacement: ForeignCluster,
-    ) -> String {
-        let (name, own_id) = (replacement.name(), replacement.own_id);
-        let reason = format!("{CLUSTER_REPLACED}{name}, not to cluster {own_id}");
-
-        // Another call may have made the change already.
-        let next_id = self.named_cluster.or(replacement.id);
-        let mut state = self.state();
-        if next_id != Some(own_id) && Arc::ptr_eq(&state.binding, binding) {
-            state.binding = Arc::new(ClusterBinding::new(next_id));
-            binding.end(reason.clone());
-            self.quorum_hint.clear();
-        }
-        reason
     }
 
     pub(crate) fn budget(&self, node: usize) -> &ConnectionBudget {
@@ -289,19 +254,15 @@ impl Nodes {
     }
 
     /// Returns the node's multiplexed connection, if it is open, has the current identity, and leads
-    /// to this cluster.
-    pub(crate) fn multiplexed_connection(
-        &self,
-        node: usize,
-        binding: &ClusterBinding,
-    ) -> Option<Arc<MultiplexedConnection>> {
+    /// to the client's cluster.
+    pub(crate) fn multiplexed_connection(&self, node: usize) -> Option<Arc<MultiplexedConnection>> {
         let current_generation = self.credentials.generation();
         let mut state = self.state();
         let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
         let MultiplexState::Open(connection, generation) = multiplex_state else { return None };
 
         // The node authenticates every request with the identity that opened the connection.
-        if *generation == current_generation && connection.is_usable_for(binding) {
+        if *generation == current_generation && connection.is_usable_for(&self.binding) {
             return Some(Arc::clone(connection));
         }
 
@@ -343,10 +304,10 @@ impl Nodes {
     async fn open_multiplexed(self: Arc<Self>, node: usize) {
         let endpoint = &self.endpoints[node].endpoint;
         let address_offset = self.state().endpoint_states[node].failures;
-        let (identity, binding) = (self.credentials.get(), self.binding());
+        let identity = self.credentials.get();
 
         let connection =
-            MultiplexedConnection::open(endpoint, address_offset, &identity, &binding).await;
+            MultiplexedConnection::open(endpoint, address_offset, &identity, &self.binding).await;
         if let Some(connection) = connection {
             self.state().endpoint_states[node].multiplex_state =
                 MultiplexState::Open(Arc::new(connection), identity.generation);
@@ -354,11 +315,7 @@ impl Nodes {
     }
 
     /// Takes the node's most recently used open connection from the pool, if there is one.
-    pub(crate) fn take_from_pool(
-        &self,
-        node: usize,
-        binding: &Arc<ClusterBinding>,
-    ) -> Option<HttpConnection> {
+    pub(crate) fn take_from_pool(&self, node: usize) -> Option<HttpConnection> {
         let generation = self.credentials.generation();
         let mut state = self.state();
 
@@ -370,7 +327,7 @@ impl Nodes {
         {
             // The node may have closed the connection while it was idle.
             let (_, connection) = state.pool.remove(index);
-            if connection.is_open() && Arc::ptr_eq(&connection.binding, binding) {
+            if connection.is_open() {
                 return Some(connection);
             }
         }
@@ -397,7 +354,6 @@ impl Nodes {
         self: &Arc<Self>,
         node: usize,
         attempts_in_flight: usize,
-        binding: Arc<ClusterBinding>,
     ) -> Result<HttpConnection, AttemptError> {
         // A wait can retry for hours, and its credential may be rotated meanwhile.
         self.refresh_identity_if_due();
@@ -431,7 +387,7 @@ impl Nodes {
         // The connection reports when a node accepts its token. The client falls back to that token
         // if a later JWT is rejected.
         connection.acceptance = Some(self.credentials.acceptance_report(identity.generation));
-        connection.binding = binding;
+        connection.binding = Arc::clone(&self.binding);
         Ok(connection)
     }
 
@@ -504,7 +460,7 @@ mod tests {
             stream
         };
         let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0));
-        let connection = || nodes.multiplexed_connection(0, &nodes.binding());
+        let connection = || nodes.multiplexed_connection(0);
         assert!(connection().is_some());
         assert!(nodes.credentials.reload(0).await && connection().is_none());
     }
@@ -512,23 +468,23 @@ mod tests {
     #[tokio::test]
     async fn multiplexed_connection_is_used_only_for_its_cluster() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-        let nodes = nodes(&[&listener.local_addr().expect("the socket is bound").to_string()]);
-        let upgrade_as = async |digit| {
+        let address = listener.local_addr().expect("the socket is bound").to_string();
+        let nodes = nodes(&[&address, &address]);
+        let upgrade_as = async |node, digit| {
             let upgrade = async {
                 let (mut stream, _) = listener.accept().await.expect("a client connects");
                 let head = format!("HTTP/1.1 101 x\r\nOarlock-Cluster: {}\r\n\r\n", id(digit));
                 stream.write_all(head.as_bytes()).await.expect("the write succeeds");
                 stream
             };
-            tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0)).0
+            tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(node)).0
         };
 
-        let _own_stream = upgrade_as(b'a').await;
-        assert!(nodes.multiplexed_connection(0, &nodes.binding()).is_some());
-        assert!(nodes.multiplexed_connection(0, &ClusterBinding::new(Some(id(b'b')))).is_none());
+        let _own_stream = upgrade_as(0, b'a').await;
+        assert!(nodes.multiplexed_connection(0).is_some());
 
-        let _foreign_stream = upgrade_as(b'b').await;
-        assert!(nodes.multiplexed_connection(0, &nodes.binding()).is_none());
+        let _foreign_stream = upgrade_as(1, b'b').await;
+        assert!(nodes.multiplexed_connection(1).is_none());
     }
 
     #[test]

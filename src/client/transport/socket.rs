@@ -112,7 +112,7 @@ impl Identity {
         };
 
         match self.open(&endpoint, DialOptions::default()).await {
-            Ok((socket, _peer)) => Ok(socket),
+            Ok(socket) => Ok(socket),
             Err(AttemptError::Insecure(reason)) => Err(ClientError::Insecure(reason)),
             Err(error) => Err(ClientError::Unreachable(format!("{address}: {error}"))),
         }
@@ -128,22 +128,18 @@ impl Identity {
         }
     }
 
-    /// Connects to the node, and also returns the IP address of the first hop.
+    /// Connects to the node.
     pub(crate) async fn open_stream(
         &self,
         endpoint: &Endpoint,
         options: DialOptions,
-    ) -> Result<(Box<dyn ByteStream>, IpAddr), AttemptError> {
+    ) -> Result<Box<dyn ByteStream>, AttemptError> {
         let Some(connector) = &self.in_memory else {
-            let (socket, peer) = self.open(endpoint, options).await?;
-            return Ok((Box::new(socket), peer));
+            return Ok(Box::new(self.open(endpoint, options).await?));
         };
         let addresses =
             addresses_of(endpoint.address(), options.address_offset).await.map_err(not_applied)?;
-        let connect = |address: SocketAddr| {
-            let connecting = connector(address);
-            async move { Ok((connecting.await?, address.ip())) }
-        };
+        let connect = |address: SocketAddr| connector(address);
         connect_step("connecting", connect_any(&addresses, connect)).await.map_err(not_applied)
     }
 
@@ -152,7 +148,7 @@ impl Identity {
         &self,
         endpoint: &Endpoint,
         options: DialOptions,
-    ) -> Result<(Socket, IpAddr), AttemptError> {
+    ) -> Result<Socket, AttemptError> {
         let address = endpoint.address();
         let first_hop = self.first_hop(endpoint);
 
@@ -187,7 +183,7 @@ impl Identity {
                 tls::config(roots, None).map_err(not_applied)?
             }
             // A proxy forwards plaintext requests itself, so they need no tunnel.
-            None => return Ok((Socket::Plain(stream), peer)),
+            None => return Ok(Socket::Plain(stream)),
         };
 
         if let Some(proxy) = &self.proxy {
@@ -201,7 +197,7 @@ impl Identity {
         } else {
             connect_step("the TLS handshake", handshake).await
         };
-        Ok((Socket::Secured(Box::new(tls_stream.map_err(not_applied)?)), peer))
+        Ok(Socket::Secured(Box::new(tls_stream.map_err(not_applied)?)))
     }
 
     /// Builds the error for a failure at the first hop. It names the proxy if there is one, because

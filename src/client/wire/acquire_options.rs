@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::marker::PhantomData;
 
-use oarlock_core::feature_level::{LEVEL_OF_HOLDER_RULES, LEVEL_OF_TAGGED_OPTIONS};
 use serde::de::value::{self, MapAccessDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -28,7 +27,7 @@ pub struct Terms {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<u64>,
     /// With `build`: the pipeline that numbers the builds; 1 to 256 bytes. Builds of different
-    /// pipelines never replace each other. Requires feature level 8.
+    /// pipelines never replace each other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pipeline: Option<String>,
     /// 0 to 9; higher priorities are served first.
@@ -82,16 +81,18 @@ pub struct Terms {
     pub once: Option<Once>,
 }
 
+impl<T> From<T> for WithTerms<T> {
+    /// Wraps a request that has no options.
+    fn from(request: T) -> Self {
+        Self { request, terms: Terms::default() }
+    }
+}
+
 impl Terms {
     /// The fields that [`Self::read`] accepts, for the error about an unknown field.
     const NAMES: &str = "`any`, `as`, `background`, `build`, `count`, `enclosing`, `held`, `inherited`, \
          `inside`, `max_hold_ms`, `min_hold_ms`, `now`, `once`, `override`, `pipeline`, `priority`, \
          `take_over`, `ttl_scope`, `under`";
-
-    /// Returns the feature level from which a cluster knows all of these options.
-    pub(crate) fn required_level(&self) -> u16 {
-        if self.pipeline.is_some() { LEVEL_OF_TAGGED_OPTIONS } else { LEVEL_OF_HOLDER_RULES }
-    }
 
     /// Reads the value of the field `name`. Returns false if it is not an acquire option.
     fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {

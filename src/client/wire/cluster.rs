@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Response of `GET /v1/cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Cluster {
     /// Assigned when the cluster is bootstrapped.
     pub cluster_id: Option<String>,
@@ -28,11 +29,18 @@ pub struct Cluster {
     pub quorum_age_ms: Option<u64>,
     /// Whether this node can serve up-to-date reads.
     pub ready: bool,
+    /// The members that the responding node currently cannot reach, if it knows them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent: Option<Vec<u64>>,
+    /// What the responding node has recently observed about the cluster's health.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diagnostics: Option<Diagnostics>,
 }
 
 /// A node of the Raft cluster, with its addresses and role, as listed in the cluster status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Member {
     /// The ID of the node.
     pub id: u64,
@@ -51,7 +59,7 @@ pub struct Member {
 /// The field `diagnostics` in the response of `GET /v1/cluster`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Diagnostics {
     /// The ID of the node that reports this.
     pub node_id: u64,
@@ -64,7 +72,7 @@ pub struct Diagnostics {
     pub recent_elections: u64,
     /// How often its process did not run for 250 ms or more in the last minute.
     pub recent_pauses: u64,
-    /// Whether its log has completed no sync for 10 s although entries wait. Older nodes omit it.
+    /// Whether its log has completed no sync for 10 s although entries wait.
     #[serde(default)]
     pub disk_hung: bool,
     /// Its setting of this name.
@@ -76,7 +84,7 @@ pub struct Diagnostics {
 /// A node's link to another member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Link {
     /// The ID of the other member.
     pub node_id: u64,
@@ -90,7 +98,7 @@ pub struct Link {
 /// The latest comparison of the leader's state with that of another voter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Comparison {
     /// The ID of the voter.
     pub node_id: u64,
@@ -105,7 +113,7 @@ pub struct Comparison {
 /// Response of `GET /v1/cluster/level`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Level {
     /// The feature level of the log, as far as this node has applied it.
     pub level: u16,
@@ -120,6 +128,7 @@ pub struct Level {
 /// replicated rules. The level does not rise above this member's maximum after an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LevelHold {
     /// The ID of the node.
     pub node_id: u64,
@@ -130,6 +139,7 @@ pub struct LevelHold {
 /// The work that a node must still do before it can send a backup of the cluster's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackupProgress {
     /// Rows that the node must still write to complete a copy of its current state. A lock takes
     /// about two rows.
@@ -152,6 +162,7 @@ pub struct LeaderRequest {
 /// The response to a leadership transfer: the node that is now the Raft leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Leader {
     /// The leader.
     pub leader_id: u64,
@@ -162,6 +173,7 @@ pub struct Leader {
 /// Response of `GET /v1/cluster/stoppages`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Stoppages {
     /// Empty while the leader grants locks.
     pub stoppages: Vec<Stoppage>,
@@ -170,6 +182,7 @@ pub struct Stoppages {
 /// An alarm: a condition under which the leader rejects requests from all clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Stoppage {
     /// A machine-readable code such as `disk-full`. Later releases may add codes.
     pub reason: String,

@@ -8,7 +8,7 @@ use oarlock_text::text;
 
 /// In a response, the ID of the node's cluster. In a request, the ID of the client's cluster.
 pub const CLUSTER_HEADER: HeaderName = HeaderName::from_static("oarlock-cluster");
-/// In a response: the request's cluster ID, if the node's cluster was restored from that one.
+/// In a response: the IDs of clusters from which the node's cluster was restored, separated by commas.
 pub const RESTORED_FROM_HEADER: HeaderName = HeaderName::from_static("oarlock-restored-from");
 
 /// The ID of a cluster, as `oarlock status` prints it: 32 hexadecimal digits. A bootstrap or a
@@ -24,8 +24,16 @@ impl ClusterId {
         digits.iter().all(u8::is_ascii_hexdigit).then_some(Self(digits))
     }
 
-    pub(crate) fn in_header(headers: &HeaderMap, name: &HeaderName) -> Option<Self> {
-        Self::from_digits(headers.get(name)?.as_bytes())
+    /// Returns the ID of the cluster that has sent a response.
+    pub(crate) fn of_response(headers: &HeaderMap) -> Option<Self> {
+        Self::from_digits(headers.get(CLUSTER_HEADER)?.as_bytes())
+    }
+
+    /// Whether a response lists this ID among the sources of a restore.
+    pub(crate) fn is_restored_by(self, headers: &HeaderMap) -> bool {
+        let lists = headers.get_all(RESTORED_FROM_HEADER).iter();
+        let mut ids = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+        ids.any(|id| Self::from_digits(id.trim_ascii()) == Some(self))
     }
 
     pub(crate) fn digits(&self) -> &[u8] {

@@ -7,7 +7,7 @@ use super::Waiter;
 /// Additional fields of a renewal response while other clients wait for the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Wanted {
     /// The number of waiters.
     pub waiting: u64,

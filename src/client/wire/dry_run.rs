@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Response of `POST /v1/locks/{name}?dry_run=true`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct DryRun {
     /// The name of the lock.
     pub lock: String,
@@ -28,7 +28,7 @@ impl DryRun {
 /// of a dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Obstacle {
     /// `held`, `queue`, `lock-delay`, `frozen`, `superseded`, `forbidden` or `quota-exceeded`, or the type of the problem
     /// that the request would get.

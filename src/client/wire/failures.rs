@@ -14,7 +14,7 @@ const SILENCE_MS_MIN: u64 = 2 * MINUTE_MS;
 
 /// A report that the work under some leases has failed. It releases or keeps the locks.
 ///
-/// Body of `POST /v1/failures`. Requires feature level 8.
+/// Body of `POST /v1/failures`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -100,7 +100,7 @@ impl From<WorkResult> for Failure {
 /// Response of `POST /v1/failures`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FailureResponse {
     /// One entry for each lease of the request, in the same order.
     pub leases: Vec<FailedLease>,
@@ -116,7 +116,7 @@ impl FailureResponse {
 /// The effect of a failure report on one lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FailedLease {
     /// The state of the lease after the report.
     pub status: FailedLeaseStatus,
@@ -148,6 +148,7 @@ impl FailedLease {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum FailedLeaseStatus {
     /// The lease is released.
     Released,
@@ -160,7 +161,7 @@ pub enum FailedLeaseStatus {
 /// Response of `DELETE /v1/kept/{name}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeptReleased {
     /// The kept leases that ended; empty if the caller's identity had none on this lock.
     pub released: Vec<KeptLock>,
@@ -176,7 +177,7 @@ impl KeptReleased {
 /// A lock that was kept after a failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeptLock {
     /// The name of the lock.
     pub lock: String,

@@ -57,7 +57,7 @@ pub struct FreezeRequest {
 /// locks under a prefix, while current holders keep their locks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Freeze {
     /// The frozen name.
     pub name: String,
@@ -94,7 +94,7 @@ impl Freeze {
 /// Response of `GET /v1/freezes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Freezes {
     /// Active freezes, sorted by name.
     pub freezes: Vec<Freeze>,
@@ -121,7 +121,7 @@ impl Freezes {
 /// Response of `POST /v1/freezes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Frozen {
     /// The frozen name.
     pub name: String,
@@ -146,7 +146,7 @@ impl Frozen {
 /// has not finished yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Running {
     /// The name of the lock.
     pub lock: String,
@@ -179,6 +179,7 @@ pub struct LiftRequest {
 /// Response of `POST /v1/freezes/lift`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Lifted {
     /// The frozen name.
     pub name: String,

@@ -11,6 +11,7 @@ use super::{Metadata, Mode, WorkResult};
 /// grant may still be held.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PastGrant {
     /// The name of the lock.
     pub lock: String,
@@ -83,6 +84,7 @@ fn read_metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Metadata,
 /// latest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct History {
     /// The name of the lock.
     pub lock: String,
@@ -99,7 +101,7 @@ pub struct History {
 /// Response of `GET /v1/history` with a `prefix` or a `lock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct RecentGrants {
     /// Grants that are held, the first thousand by name, then those that ended, the latest end first.
     pub grants: Vec<PastGrant>,

@@ -35,7 +35,7 @@ pub enum TtlScope {
 /// Response with status 202 to an acquire with `background` that has to wait.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Queued {
     /// Always true.
     pub queued: bool,
@@ -90,7 +90,7 @@ impl RenewHolderRequest {
 /// Response of `POST /v1/holders/renew` and `GET /v1/holders`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct NamedHolder {
     /// The name of the holder.
     #[serde(rename = "as")]
@@ -108,7 +108,7 @@ pub struct NamedHolder {
 /// A lock or freeze that a named holder holds, as listed in API responses about that holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct HolderLease {
     /// The lease. For a freeze, `lock` is what is frozen.
     #[serde(flatten)]
@@ -132,7 +132,7 @@ impl HolderLease {
 /// about that holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct HolderPlace {
     /// The name of the lock.
     pub lock: String,
@@ -183,7 +183,7 @@ impl ReleaseHolderRequest {
 /// Response of `POST /v1/holders/release`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct HolderReleased {
     /// The name of the holder.
     #[serde(rename = "as")]
@@ -198,7 +198,7 @@ pub struct HolderReleased {
 /// A lock, queue position or freeze that a holder released.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ReleasedLock {
     /// The name of the lock. For a freeze, what was frozen.
     pub lock: String,

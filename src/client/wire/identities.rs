@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::issuers::JwtConditions;
-use super::tokens::AccessToken;
 
 /// The permissions and quotas of one identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +46,7 @@ fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 /// Response of `GET /v1/identities`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Identities {
     /// Ordered by name.
     pub identities: Vec<IdentitySettings>,
@@ -86,7 +85,7 @@ pub struct IdentitiesRequest {
 /// Response of `POST /v1/identities`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct IdentitiesChanged {
     /// One entry for each identity that changes.
     pub changes: Vec<IdentityChange>,
@@ -97,7 +96,7 @@ pub struct IdentitiesChanged {
 /// The change of one identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct IdentityChange {
     /// The name of the identity.
     pub name: String,
@@ -105,29 +104,4 @@ pub struct IdentityChange {
     pub action: String,
     /// One line of text for each difference, such as `locks: 100 -> 500`.
     pub details: Vec<String>,
-}
-
-/// A new access token, with the permissions that it has received.
-///
-/// Response of `POST /v1/tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct IssuedToken {
-    /// The token and its secret.
-    #[serde(flatten)]
-    pub token: AccessToken,
-    /// The token's permissions. Empty from older nodes.
-    #[serde(default)]
-    pub rights: Vec<String>,
-    /// Likely mistakes in the request, which was accepted nevertheless.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
-}
-
-impl IssuedToken {
-    /// Creates the response.
-    pub fn new(token: AccessToken, rights: Vec<String>, warnings: Vec<String>) -> Self {
-        Self { token, rights, warnings }
-    }
 }

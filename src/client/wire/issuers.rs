@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::tokens::{AccessTokenInfo, AccessTokenRequest};
-
 /// The metadata key in which nodes record the `sub` claim of the JWT that acquired a lock.
 pub const SUBJECT_KEY: &str = "oarlock.subject";
 /// The metadata key in which nodes record the workflow run, job or pod of that JWT.
@@ -34,80 +32,10 @@ impl JwtConditions {
     }
 }
 
-/// A request to create an access token, or to grant permissions to certificates or JWTs.
-///
-/// Body of `POST /v1/tokens`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(rename = "AccessTokenRequest"))]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct CredentialRequest {
-    /// The name, permissions and quotas.
-    #[serde(flatten)]
-    pub settings: AccessTokenRequest,
-    /// Grants the permissions to clients that present such a JWT, instead of creating a token.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jwt: Option<JwtConditions>,
-    /// Keeps each JWT fully valid for this long after its `exp`, for clients that cannot refresh
-    /// it. At most 24 hours. Needs `jwt` and feature level 8.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jwt_extension_ms: Option<u64>,
-}
-
-impl CredentialRequest {
-    /// Creates the request.
-    pub fn new(settings: AccessTokenRequest, jwt: Option<JwtConditions>) -> Self {
-        Self { settings, jwt, jwt_extension_ms: None }
-    }
-}
-
-/// The list of credentials, without their secrets.
-///
-/// Response of `GET /v1/tokens`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(rename = "AccessTokens"))]
-#[non_exhaustive]
-pub struct CredentialList {
-    /// All access tokens, and all permissions of certificates and JWTs.
-    pub tokens: Vec<CredentialInfo>,
-}
-
-/// A credential with its permissions and quotas, but without its secret, as listed for
-/// administrators.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(rename = "AccessTokenInfo"))]
-#[non_exhaustive]
-pub struct CredentialInfo {
-    /// The ID, name, permissions and quotas.
-    #[serde(flatten)]
-    pub info: AccessTokenInfo,
-    /// Present if JWTs prove the identity.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jwt: Option<JwtConditions>,
-    /// The time for which a JWT stays fully valid after its `exp`. Omitted if there is none.
-    // Not a field of `jwt`, in which released clients reject unknown fields.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jwt_extension_ms: Option<u64>,
-    /// Whether any user of github.com or gitlab.com can get such a JWT, because no condition names an
-    /// owner, a repository or a project. Omitted if false.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub open: bool,
-}
-
-impl CredentialInfo {
-    /// Creates the entry.
-    pub fn new(info: AccessTokenInfo, jwt: Option<JwtConditions>) -> Self {
-        Self { info, jwt, jwt_extension_ms: None, open: false }
-    }
-}
-
 /// The verified claims of the JWT with which the caller has authenticated.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Workload {
     /// The name of the issuer.
     pub issuer: String,
@@ -150,7 +78,7 @@ pub struct IssuerRequest {
 /// Response of `POST /v1/issuers` and `DELETE /v1/issuers/{id}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct IssuerChanged {
     /// The name of the issuer.
     pub name: String,
@@ -167,7 +95,7 @@ pub struct IssuerChanged {
 /// Response of `GET /v1/issuers`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Issuers {
     /// Ordered by name.
     pub issuers: Vec<Issuer>,
@@ -176,7 +104,7 @@ pub struct Issuers {
 /// An issuer of JWTs, and the state of its keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Issuer {
     /// The name by which credentials refer to the issuer.
     pub name: String,

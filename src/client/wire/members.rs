@@ -9,11 +9,15 @@ use super::Member;
 /// Response of `GET /v1/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Members {
     /// The leader, if known.
     pub leader_id: Option<u64>,
     /// All members.
     pub members: Vec<Member>,
+    /// The members that the responding node currently cannot reach, if it knows them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent: Option<Vec<u64>>,
 }
 
 /// A request for a join token, which permits one new node to join the cluster.
@@ -34,6 +38,7 @@ pub struct InvitationRequest {
 /// A join token that an administrator creates to let one new node join the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Invitation {
     /// The ID that the new node gets.
     pub node_id: u64,
@@ -64,6 +69,7 @@ pub struct ReplaceRequest {
 /// removal of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct MembersChanged {
     /// The affected member.
     pub node_id: u64,

@@ -1,7 +1,8 @@
 //! JSON types of the native HTTP API, shared by server and client.
 //!
 //! Requests reject unknown fields and duplicate keys, so that a misspelt `ttl_ms` never falls back
-//! to a default. Responses are parsed leniently, because a newer server may add fields.
+//! to a default. Responses are parsed leniently, because a newer server may add fields. For the same
+//! reason, they are `non_exhaustive`.
 
 mod acquire_options;
 mod cluster;
@@ -15,7 +16,6 @@ mod hand_over;
 mod history;
 mod holders;
 mod identities;
-mod inspection;
 mod issuers;
 mod members;
 mod mode;
@@ -61,18 +61,16 @@ pub use holders::{
     ReleaseHolderRequest, ReleasedLock, RenewHolderRequest, TtlScope, who,
 };
 pub use identities::{
-    Identities, IdentitiesChanged, IdentitiesRequest, IdentityChange, IdentitySettings, IssuedToken,
+    Identities, IdentitiesChanged, IdentitiesRequest, IdentityChange, IdentitySettings,
 };
-pub use inspection::{InspectedLock, ListedLocks};
 pub use issuers::{
-    CredentialInfo, CredentialList, CredentialRequest, Issuer, IssuerChanged, IssuerRequest,
-    Issuers, JwtConditions, RUN_KEY, SUBJECT_KEY, Workload,
+    Issuer, IssuerChanged, IssuerRequest, Issuers, JwtConditions, RUN_KEY, SUBJECT_KEY, Workload,
 };
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 pub use mode::Mode;
 pub use multi_lock::{AcquireManyRequest, ClaimRequest, Leases};
 pub use overview::{LastRun, LongestWait, Overview, OverviewLock};
-pub use problem::{CycleStep, Fate, Problem, ProblemExtensions};
+pub use problem::{CycleStep, Fate, Problem};
 pub use scheduled_freezes::{Plan, PlanRemoved, PlanState, PlannedWindow};
 pub use sessions::{Session, SessionClosed, SessionRequest};
 pub use ticks::{ONCE_KEY, Once, Tick};
@@ -216,6 +214,7 @@ pub struct AcquireRequest {
 /// the secret lease ID and the fencing token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Lease {
     /// The secret ID that allows renewing and releasing the lock.
     pub lease_id: String,
@@ -251,6 +250,7 @@ pub struct Lease {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "state", rename_all = "lowercase")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum LeaseState {
     /// The lock is held.
     Held(Lease),
@@ -274,6 +274,7 @@ pub enum LeaseState {
 /// A response with its staleness, if it was served from a node's local state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Aged<T> {
     /// The response body.
     #[serde(flatten)]
@@ -288,6 +289,7 @@ pub struct Aged<T> {
 /// Response of `DELETE /v1/leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Released {
     /// Always true.
     pub released: bool,
@@ -303,6 +305,7 @@ pub struct Released {
 /// ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Holder {
     /// Human-readable owner.
     pub owner: String,
@@ -336,6 +339,7 @@ pub struct Holder {
 /// secret lease ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Waiter {
     /// Human-readable owner.
     pub owner: String,
@@ -358,8 +362,9 @@ pub struct Waiter {
 /// The current state of a lock, with its holders and waiters.
 ///
 /// Response of `GET /v1/locks/{name}`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Lock {
     /// The name of the lock.
     pub lock: String,
@@ -388,12 +393,35 @@ pub struct Lock {
     /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
+    /// The freezes that cover the lock, the widest first; not in listings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub freezes: Vec<Freeze>,
+    /// The build that was granted the lock most recently, of any pipeline; not in listings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest_build: Option<u64>,
+    /// A newer build that is waiting, so that older builds are already rejected; not in listings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_build: Option<u64>,
+    /// Whether the lock is unavailable because its last holder released it within its minimum hold
+    /// time, which means that the work is done. Always false in `GET /v1/locks`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_shortest_hold: bool,
+    /// The remaining lock-delay after a holder was lost or force-released. Zero if only a minimum
+    /// hold time still blocks the lock. A listing has zero for an open lock too, and omits the field
+    /// if the node lags behind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_delay_ms: Option<u64>,
+    /// One ID for each entry of `waiters`, in the same order; not in listings. Pass it as `?waiter=`
+    /// to a force release to remove that waiter.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiter_ids: Vec<String>,
 }
 
 /// The machine-readable reason why a lock cannot be acquired now, as reported in API responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Cause {
     /// Other clients hold the lock.
     Held,
@@ -410,6 +438,7 @@ pub enum Cause {
 /// estimated wait.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Why {
     /// Machine-readable cause.
     pub cause: Cause,
@@ -430,6 +459,7 @@ pub struct Why {
 /// Response of `GET /v1/locks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Locks {
     /// The locks, sorted by name.
     pub locks: Vec<Lock>,
@@ -438,6 +468,9 @@ pub struct Locks {
     /// Estimated age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
+    /// The visible name prefixes; empty if the caller may see all requested locks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub only: Vec<String>,
 }
 
 /// Estimated age of a stale response: a number of milliseconds, or `"unknown"`.
@@ -482,6 +515,7 @@ impl<'de> Deserialize<'de> for Staleness {
 /// had already ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ForceReleased {
     /// The name of the lock.
     pub lock: String,
@@ -492,6 +526,7 @@ pub struct ForceReleased {
 /// One grant or waiting request that a force release ended, as listed in the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Taken {
     /// The fencing token of the grant; `None` for a request that was waiting.
     pub token: Option<u64>,
@@ -514,6 +549,7 @@ pub struct FenceRequest {
 /// `token-stale`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Fence {
     /// Always true.
     pub held: bool,

@@ -60,6 +60,7 @@ pub struct ClaimRequest {
 /// Response of `POST /v1/locks`, in the order of the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Leases {
     /// One for each lock.
     pub leases: Vec<Lease>,

@@ -8,7 +8,7 @@ use super::{Lock, PastGrant, Staleness, Waiter};
 /// `find`, `skip` and `limit`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Overview {
     /// Locks that are held.
     pub held: u64,
@@ -36,7 +36,7 @@ pub struct Overview {
 /// for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LongestWait {
     /// The name of the lock.
     pub lock: String,
@@ -56,7 +56,7 @@ impl LongestWait {
 /// it is available again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct OverviewLock {
     /// The lock, with its first ten holders and waiters.
     #[serde(flatten)]
@@ -64,10 +64,6 @@ pub struct OverviewLock {
     /// Time until the lock is available again, if it is temporarily unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reopens_in_ms: Option<u64>,
-    /// Whether the lock is unavailable because of a minimum hold time, and not a lock-delay.
-    /// Always false below feature level 7.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub in_shortest_hold: bool,
     /// The last run, if the request asked for runs and the history has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_run: Option<LastRun>,
@@ -76,14 +72,14 @@ pub struct OverviewLock {
 impl OverviewLock {
     /// Creates an entry from a lock and the time until it is available again.
     pub fn new(lock: Lock, reopens_in_ms: Option<u64>) -> Self {
-        Self { lock, reopens_in_ms, in_shortest_hold: false, last_run: None }
+        Self { lock, reopens_in_ms, last_run: None }
     }
 }
 
 /// The last grant of a lock whose work is over. It has ended, or is still held after a failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LastRun {
     /// `released`, `failed`, `stopped`, `expired`, `forced` or `handed-over`. A release says only
     /// that the client has reported no failure.

@@ -19,6 +19,7 @@ pub enum Fate {
 /// Every error: `application/problem+json` (RFC 9457). `type` is a stable code such as `lock-held`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Problem {
     /// A stable code such as `lock-held`, in JSON `type`.
     #[serde(rename = "type")]
@@ -62,42 +63,11 @@ pub struct Problem {
     /// For a deadlock: the wait-for cycle, which starts and ends with the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cycle: Option<Vec<CycleStep>>,
-}
-
-impl Problem {
-    /// Creates an error for a request that was not applied.
-    pub fn new(kind: &str, title: &str, status: u16, detail: String) -> Self {
-        Self {
-            kind: kind.to_owned(),
-            title: title.to_owned(),
-            status,
-            detail,
-            outcome: Fate::NotDone,
-            lock: None,
-            holders: None,
-            holder_count: None,
-            queue_length: None,
-            how: None,
-            token: None,
-            limit: None,
-            why: None,
-            oldest_revision: None,
-            cycle: None,
-        }
-    }
-}
-
-/// Further fields of an error, in the same JSON object as its [`Problem`]. New fields go here, because programs
-/// construct and match a `Problem` with all its fields.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct ProblemExtensions {
     /// For `frozen` and `wait-timeout`: the freezes that cover the lock, the widest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub freezes: Vec<Freeze>,
     /// For `lock-held` and `wait-timeout`: the requested locks that are kept after a failure, or
-    /// that have a freeze which the request does not bypass. Older nodes omit it.
+    /// that have a freeze which the request does not bypass.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub frozen_or_kept: Vec<String>,
     /// For `superseded`: the build that was granted the lock or waits for it.
@@ -120,15 +90,13 @@ pub struct ProblemExtensions {
     pub reason: Option<String>,
     /// For `unauthenticated` and `jwt-undecided`: `jwt-expired` if a new JWT may be accepted,
     /// `jwt-key-pending` if the cluster has yet to fetch the key of the JWT, and otherwise `other`.
-    /// Older nodes omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth_error: Option<String>,
-    /// For `bad-request` and `not-upgraded`: the feature level of the cluster. Send an older form
-    /// of the request only if the level is too low for it, or is missing. Older nodes omit it.
+    /// For `bad-request` and `not-upgraded`: the feature level of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<u16>,
     /// For a rejection because of the request rate: the time after which a retry may succeed.
-    /// Absent for all other limits, because waiting does not lift them. Older nodes omit it.
+    /// Absent for all other limits, because waiting does not lift them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
     /// For `not-ready`: the node waits to bootstrap, join or restore a cluster, and serves no
@@ -137,16 +105,54 @@ pub struct ProblemExtensions {
     pub starting: bool,
 }
 
-impl ProblemExtensions {
+impl Problem {
     /// The `auth_error` for a JWT that has expired, or whose key is retired.
     pub const JWT_EXPIRED: &str = "jwt-expired";
     /// The `auth_error` for a JWT whose key the cluster has yet to fetch.
     pub const JWT_KEY_PENDING: &str = "jwt-key-pending";
+
+    /// Creates an error for a request that was not applied.
+    pub fn new(kind: &str, title: &str, status: u16, detail: String) -> Self {
+        Self {
+            kind: kind.to_owned(),
+            title: title.to_owned(),
+            status,
+            detail,
+            outcome: Fate::NotDone,
+            lock: None,
+            holders: None,
+            holder_count: None,
+            queue_length: None,
+            how: None,
+            token: None,
+            limit: None,
+            why: None,
+            oldest_revision: None,
+            cycle: None,
+            freezes: Vec::new(),
+            frozen_or_kept: Vec::new(),
+            newer_build: None,
+            in_shortest_hold: false,
+            tick: None,
+            take_over_in_ms: None,
+            reason: None,
+            auth_error: None,
+            feature_level: None,
+            retry_after_ms: None,
+            starting: false,
+        }
+    }
+
+    /// The operator's reason, if a force release has ended the lease.
+    pub(crate) fn force_reason(&self) -> Option<&str> {
+        self.reason.as_deref().filter(|_| self.how.as_deref() == Some("forced"))
+    }
 }
 
 /// One edge of the wait-for cycle that the API reports when it rejects an acquire as a deadlock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CycleStep {
     /// The owner of the waiting session.
     pub owner: String,

@@ -7,7 +7,7 @@ use super::{HOLDER_KEY, Metadata};
 /// A scheduled freeze: the response of `POST /v1/freezes` to a request with `from` or `every`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Plan {
     /// The ID for `DELETE /v1/freezes/{id}`.
     pub plan: String,
@@ -71,6 +71,7 @@ pub enum PlanState {
 /// the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PlannedWindow {
     /// Start of the window; RFC 3339.
     pub from: String,
@@ -83,6 +84,7 @@ pub struct PlannedWindow {
 /// Response of `DELETE /v1/freezes/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PlanRemoved {
     /// The ID of the scheduled freeze.
     pub plan: String,

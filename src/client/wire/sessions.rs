@@ -27,6 +27,7 @@ pub struct SessionRequest {
 /// leases alive, and they expire together with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Session {
     /// The secret ID that allows renewing and closing the session.
     pub session_id: String,
@@ -48,6 +49,7 @@ pub struct Session {
 /// Response of `DELETE /v1/sessions/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct SessionClosed {
     /// Always true.
     pub closed: bool,

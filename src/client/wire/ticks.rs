@@ -31,7 +31,7 @@ impl Once {
 /// tick). The API reports it to the hosts that skip the job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Tick {
     /// The owner that was granted the lock.
     pub owner: String,

@@ -1,8 +1,10 @@
-//! Access tokens, and the permissions of client certificates.
+//! Access tokens, and the permissions of client certificates and JWTs.
 
 use serde::{Deserialize, Serialize};
 
-/// A request to create an access token.
+use super::JwtConditions;
+
+/// A request to create an access token, or to grant permissions to certificates or JWTs.
 ///
 /// Body of `POST /v1/tokens`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,13 @@ pub struct AccessTokenRequest {
     /// Maximum open sessions, in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u32>,
+    /// Grants the permissions to clients that present such a JWT, instead of creating a token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwt: Option<JwtConditions>,
+    /// Keeps each JWT fully valid for this long after its `exp`, for clients that cannot refresh
+    /// it. At most 24 hours. Needs `jwt`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwt_extension_ms: Option<u64>,
 }
 
 /// A request to create the first access token, which has all permissions.
@@ -55,6 +64,7 @@ pub struct FirstTokenRequest {
 /// secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AccessToken {
     /// The public ID of the access token; not a secret.
     pub token_id: String,
@@ -65,6 +75,11 @@ pub struct AccessToken {
     pub access_token: Option<String>,
     /// `None` for an access token that does not expire.
     pub expires_in_ms: Option<u64>,
+    /// The permissions that the token has received.
+    pub rights: Vec<String>,
+    /// Likely mistakes in the request, which was accepted nevertheless.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl std::fmt::Debug for AccessToken {
@@ -78,8 +93,9 @@ impl std::fmt::Debug for AccessToken {
 /// Response of `GET /v1/tokens`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AccessTokens {
-    /// All access tokens, and all certificates with permissions.
+    /// All access tokens, and all permissions of certificates and JWTs.
     pub tokens: Vec<AccessTokenInfo>,
 }
 
@@ -87,6 +103,7 @@ pub struct AccessTokens {
 /// administrators.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AccessTokenInfo {
     /// The public ID of the access token; not a secret.
     pub token_id: String,
@@ -113,6 +130,17 @@ pub struct AccessTokenInfo {
     /// Maximum open sessions, in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u32>,
+    /// Present if JWTs prove the identity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwt: Option<JwtConditions>,
+    /// The time for which a JWT stays fully valid after its `exp`. Omitted if there is none.
+    // Not a field of `jwt`, in which clients of release 0.6.0 reject unknown fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwt_extension_ms: Option<u64>,
+    /// Whether any user of github.com or gitlab.com can get such a JWT, because no condition names an
+    /// owner, a repository or a project. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub open: bool,
 }
 
 /// Confirms the revocation of an access token.
@@ -120,6 +148,7 @@ pub struct AccessTokenInfo {
 /// Response of `DELETE /v1/tokens/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AccessTokenRevoked {
     /// The revoked access token.
     pub token_id: String,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Response of `GET /v1/usage`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Usage {
     /// Ordered by name. A caller with `admin`, or with `inspect` on all names, sees all identities;
     /// any other caller sees its own. Empty without access control.
@@ -23,7 +23,7 @@ pub struct Usage {
 /// The usage of all access tokens and certificates with one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct IdentityUsage {
     /// The name of the identity. `(revoked)` sums up what identities without any credential have
     /// left behind.
@@ -37,7 +37,7 @@ pub struct IdentityUsage {
 /// One identity's usage of one resource.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ResourceUsage {
     /// The amount in use. For a resource that each node has separately, the amount on the node where
     /// it is highest. Rates are averages over 10 seconds.
@@ -55,7 +55,7 @@ pub struct ResourceUsage {
 /// A cluster-wide limit, and how much of it all identities use together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct SharedLimit {
     /// The amount in use.
     pub used: u64,

@@ -20,6 +20,7 @@ pub struct ValueRequest {
 /// value outlives the lease that wrote it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Value {
     /// The name of the lock.
     pub lock: String,
@@ -42,6 +43,7 @@ pub struct Value {
 /// Response of `PUT` with `null` and of `DELETE /v1/values/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ValueDeleted {
     /// The name of the lock.
     pub lock: String,

@@ -399,19 +399,6 @@ impl Machine {
         }
     }
 
-    /// The metadata of the live lease or session that the request with this id has created.
-    pub fn metadata_of_request(&self, request_id: RequestId) -> Option<Metadata> {
-        match self.by_request(Some(request_id))? {
-            RequestEffect::Created(Subject::Lease(lease_id)) => {
-                Some(self.leases().get(&lease_id)?.lease.metadata.clone())
-            }
-            RequestEffect::Created(Subject::Session(session_id)) => {
-                Some(self.session_info(session_id)?.metadata)
-            }
-            RequestEffect::HolderResult(_) => None,
-        }
-    }
-
     /// Whether the request with this id has created a lease or a session that has not ended.
     pub fn is_live_request(&self, request_id: RequestId) -> bool {
         match self.by_request(Some(request_id)) {

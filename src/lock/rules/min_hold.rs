@@ -13,8 +13,7 @@ use crate::state::lease::{GrantState, Lease, LeaseExtras};
 use crate::state::quota_usage::QuotaItem;
 use crate::types::command::{Claim, LeaseLifetime, Mode};
 use crate::types::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
-use crate::types::outcome::EndReason;
-use crate::types::time::{LeaseTime, LockDelay, MinHold};
+use crate::types::time::{LeaseTime, LockDelay};
 
 /// The reason shown in the metadata of a placeholder.
 const REASON: &str = "the rest of its minimum hold";
@@ -32,20 +31,6 @@ impl Machine {
     pub fn is_in_min_hold(&self, name: &LockName, now: LeaseTime) -> bool {
         let Some(lock) = self.locks().get(name) else { return false };
         lock.extras().minimum_until > Some(now) && lock.extras().delay_until.is_none()
-    }
-
-    /// Whether the first holder of a lock is within its minimum hold time.
-    pub fn is_held_for_minimum(&self, name: &LockName) -> bool {
-        let Some(lock) = self.locks().get(name) else { return false };
-        let Some((_, lease_id)) = self.table().holders(lock).next() else { return false };
-        let Some(lease) = self.live_lease(lease_id) else { return false };
-        lease.minimum_end(EndReason::Released, self.rules()) > Some(self.now())
-    }
-
-    /// Returns the whole minimum hold time of the first holder of a lock, if it has one.
-    pub fn min_hold_of_holder(&self, name: &LockName) -> Option<MinHold> {
-        let (_, lease_id) = self.table().holders(self.locks().get(name)?).next()?;
-        self.live_lease(lease_id)?.options()?.min_hold
     }
 
     /// Whether the rest of this lease's minimum hold goes to a placeholder. Otherwise the lock is

@@ -7,11 +7,10 @@
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Account, Acquire, Claim, Claims, Command, Failure, ForceTarget, HandOver,
-    LEVEL_OF_WAITER_REMOVAL, LeaseLifetime, Mode, Mutation, NewTtl, OpenSession, Operation,
-    Precondition, Put, ReleaseKept, ReportFailure, Txn, TxnOp,
+    Account, Acquire, Claim, Claims, Command, Failure, ForceTarget, HandOver, LeaseLifetime, Mode,
+    Mutation, NewTtl, OpenSession, Operation, Precondition, Put, ReleaseKept, ReportFailure, Txn,
+    TxnOp,
 };
-use oarlock_core::feature_level::LEVEL_OF_FAILURE_REPORTS;
 use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Pipeline, Reason, RequestId,
     SessionId, Token, Value, WaiterId,
@@ -94,12 +93,12 @@ impl CommandGenerator {
             let mut command = self.command();
             // The checksums of released levels depend on the random sequence, so draw nothing there.
             if let Operation::ForceRelease { target, .. } = &mut command.operation
-                && level >= LEVEL_OF_WAITER_REMOVAL
+                && level >= 7
                 && self.rng.one_in(4)
             {
                 *target = ForceTarget::Waiter(WaiterId::of(self.known_lease()));
             }
-            if level >= LEVEL_OF_FAILURE_REPORTS {
+            if level >= 8 {
                 self.use_level_8(&mut command.operation);
             }
             if self.rng.one_in(5) {

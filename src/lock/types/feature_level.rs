@@ -29,6 +29,14 @@
 /// others. The state machine compares them only in `Rules`, which gives each rule a name.
 pub const LEVEL: u16 = 9;
 
+/// The lowest feature level at which a node writes and serves: the highest one of the previous
+/// release. Lower levels exist only in stored data, which is replayed by their rules.
+pub const LEVEL_MIN: u16 = 9;
+
+/// The advice in every message about a level below [`LEVEL_MIN`].
+pub const UPGRADE_PATHS: &str = "either run release 0.6.0 on all nodes first, without \
+     `behaviour_level_max`, or stop all nodes and start this release on each of them";
+
 /// From this level on, a force release of all holders with an explicit lock-delay replaces the time
 /// for which the lock is closed, even if it has no holders. Below it, a force release can only
 /// extend that time, and does nothing to a lock without holders.
@@ -38,7 +46,7 @@ pub(crate) const LEVEL_OF_DELAY_OVERRIDE: u16 = 2;
 pub(crate) const LEVEL_OF_TRANSACTIONS: u16 = 3;
 
 /// The first level at which entries may carry commands with an account.
-pub const LEVEL_OF_QUOTAS: u16 = 4;
+pub(crate) const LEVEL_OF_QUOTAS: u16 = 4;
 
 /// From this level on, one command grants, revokes and detaches only a bounded number of leases.
 /// Tombstones are evicted by `Advance`, and by other commands only if the table is full. The
@@ -47,17 +55,17 @@ pub(crate) const LEVEL_OF_BOUNDED_STEPS: u16 = 5;
 
 /// From this level on, a force release that specifies the latest token of a lock without holders,
 /// and a lock-delay, sets how long that lock stays closed. Below it, it has no effect.
-pub const LEVEL_OF_NAMED_OPENING: u16 = 5;
+pub(crate) const LEVEL_OF_NAMED_OPENING: u16 = 5;
 
 /// From this level on, quotas include closed locks and values, and the leases that a transaction
 /// releases offset those that it creates.
-pub const LEVEL_OF_WHOLE_QUOTAS: u16 = 5;
+pub(crate) const LEVEL_OF_WHOLE_QUOTAS: u16 = 5;
 
 /// From this level on, a grant that was never claimed causes no lock-delay, even if it expires.
 pub(crate) const LEVEL_OF_UNCLAIMED_GRANTS: u16 = 5;
 
 /// The first level at which entries may carry acquire options.
-pub const LEVEL_OF_OPTIONS: u16 = 5;
+pub(crate) const LEVEL_OF_OPTIONS: u16 = 5;
 
 /// From this level on, a transaction may have 256 operations. Below it, 64.
 pub(crate) const LEVEL_OF_LONG_TRANSACTIONS: u16 = 5;
@@ -118,7 +126,7 @@ pub(crate) const LEVEL_OF_PAST_EXCEPTIONS: u16 = 6;
 pub(crate) const LEVEL_OF_PAST_OPTIONS: u16 = 6;
 
 /// The first level at which entries may carry the commands of [`named`](crate::rules::named).
-pub const LEVEL_OF_NAMED_HOLDERS: u16 = 6;
+pub(crate) const LEVEL_OF_NAMED_HOLDERS: u16 = 6;
 
 /// From this level on, a request for permits that specifies a different limit and is willing to
 /// wait changes the limit. Below it, it is rejected.
@@ -134,7 +142,7 @@ pub(crate) const LEVEL_OF_ARCHIVE: u16 = 6;
 
 /// The first level at which entries may carry inherited names, TTLs that apply to one lock,
 /// request ids for operations by name, starts of scheduled jobs, and waits of more than an hour.
-pub const LEVEL_OF_HOLDER_RULES: u16 = 7;
+pub(crate) const LEVEL_OF_HOLDER_RULES: u16 = 7;
 
 /// From this level on, a lease that joins a grant is subject to lock-delay, build order and the
 /// maximum hold time, and a request for any of multiple locks joins only an idle one. Below it, a
@@ -151,37 +159,33 @@ pub(crate) const LEVEL_OF_INDEPENDENT_COMMANDS: u16 = 7;
 
 /// From this level on, a lock stores its lock-delay apart from its minimum hold time, and stays
 /// closed for as long as the work under it may run.
-pub const LEVEL_OF_STORED_DELAYS: u16 = 7;
+pub(crate) const LEVEL_OF_STORED_DELAYS: u16 = 7;
 
 /// From this level on, a waiting multi-lock request needs capacity in all its queues. Below it, it
 /// may exceed the limit of a queue whose waiters a freeze blocks.
 pub(crate) const LEVEL_OF_BOUNDED_QUEUES: u16 = 7;
 
 /// The first level at which a force release may target a waiter, and inspections report waiter ids.
-pub const LEVEL_OF_WAITER_REMOVAL: u16 = 7;
+pub(crate) const LEVEL_OF_WAITER_REMOVAL: u16 = 7;
 
 /// From this level on, a stored build number is charged to the account of its lease, and the
 /// cluster has capacity for more freezes. The leader charges the commands of every identity, with
 /// or without a quota, and stores the settings of identities.
-pub const LEVEL_OF_ACCOUNTS: u16 = 7;
+pub(crate) const LEVEL_OF_ACCOUNTS: u16 = 7;
 
 /// From this level on, the deduplication table holds eight million request ids. Below it, two
 /// million.
 pub(crate) const LEVEL_OF_MORE_REQUEST_IDS: u16 = 7;
 
-/// From this level on, a log entry may be encoded in a form that has its length, and stores repeated
-/// metadata once. The decoded entry is the same, so no rule of the state machine depends on this.
-pub const LEVEL_OF_COMPACT_ENTRIES: u16 = 7;
-
 /// The first level at which an acquire may carry tagged options, of which the first is the pipeline
 /// of a build.
-pub const LEVEL_OF_TAGGED_OPTIONS: u16 = 8;
+pub(crate) const LEVEL_OF_TAGGED_OPTIONS: u16 = 8;
 
 /// The first level at which a client may report that its work has failed, and keep the lock.
-pub const LEVEL_OF_FAILURE_REPORTS: u16 = 8;
+pub(crate) const LEVEL_OF_FAILURE_REPORTS: u16 = 8;
 
 /// The first level at which the leader may report that a waiter has closed its connection.
-pub const LEVEL_OF_CLOSED_CONNECTIONS: u16 = 8;
+pub(crate) const LEVEL_OF_CLOSED_CONNECTIONS: u16 = 8;
 
 /// From this level on, a detached waiter must claim its grant by the end of the grace period that
 /// is already running. Below it, the grant starts another grace period.
@@ -203,15 +207,7 @@ pub(crate) const LEVEL_OF_REQUESTED_BUILDS: u16 = 8;
 /// From this level on, the history is bounded by its bytes too. Below it, only by its grants.
 pub(crate) const LEVEL_OF_HISTORY_BYTES: u16 = 8;
 
-/// From this level on, a credential may accept JWTs after their expiry, and leases record the UID
-/// of a pod. No rule of the state machine depends on this.
-pub const LEVEL_OF_EXTENDED_JWTS: u16 = 8;
-
-/// From this level on, every leader checks a command in a batch as it checks a single one. No rule
-/// of the state machine depends on this.
-pub const LEVEL_OF_CHECKED_BATCHES: u16 = 8;
-
 /// From this level on, the archive keeps the last run and the last success of as many locks as fit
 /// into its bytes, and is fair by path segment. Below it, it keeps the last grants of 1,024 locks,
 /// and is fair by the bits of their names.
-pub const LEVEL_OF_ARCHIVED_RUNS: u16 = 9;
+pub(crate) const LEVEL_OF_ARCHIVED_RUNS: u16 = 9;

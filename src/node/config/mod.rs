@@ -118,8 +118,9 @@ pub struct Config {
     /// above `election_timeout_min_ms` and at most 60000. It must also be equal on all nodes, so
     /// change it only while all of them are stopped.
     pub election_timeout_max_ms: u64,
-    /// Pins the feature level at this value or below, so that a downgrade remains possible. 0 means
-    /// no limit. A pin on one member applies to the whole cluster. See docs/operations/upgrade.md.
+    /// Pins the feature level at this value or below, so that a downgrade remains possible. Must be
+    /// at least 9, or 0 for no limit. A pin on one member applies to the whole cluster. See
+    /// docs/operations/upgrade.md.
     pub behaviour_level_max: u8,
     /// Maximum number of log entries between snapshots, at least 10. A node takes one earlier if the
     /// entries are large, and for a backup. The log is kept from the previous snapshot on.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use oarlock_core::feature_level::{LEVEL_MIN, UPGRADE_PATHS};
 use oarlock_service::telemetry::traces;
 use oarlock_text::text;
 
@@ -17,8 +18,21 @@ pub(super) fn problems(config: &Config) -> Vec<String> {
     members(config, &mut problems);
     timing(config, &mut problems);
     sizes(config, &mut problems);
+    feature_level_pin(config, &mut problems);
     tracing_settings(config, &mut problems);
     problems
+}
+
+/// Reports a pin that asks for a rollback which this node's first log entry would prevent.
+fn feature_level_pin(config: &Config, problems: &mut Vec<String>) {
+    let pin = u16::from(config.behaviour_level_max);
+    if (1..LEVEL_MIN).contains(&pin) {
+        problems.push(format!(
+            "behaviour_level_max is {pin}, but this release needs feature level {LEVEL_MIN}, after \
+             which no release before 0.6.0 can start; remove the setting or set it to \
+             {LEVEL_MIN}. To upgrade a cluster that is below that level, {UPGRADE_PATHS}."
+        ));
+    }
 }
 
 /// Splits `host:port`. Returns `None` if the address has a scheme, a user or a path.

@@ -91,6 +91,11 @@ impl App {
         self.announces_cluster_id.then(|| self.service.cluster_id())
     }
 
+    /// Returns the value of `Oarlock-Restored-From`, if this cluster was restored.
+    pub(super) fn announced_ancestors(&self) -> Option<&str> {
+        self.service.ancestor_list().filter(|list| !list.is_empty())
+    }
+
     pub(super) fn caller(&self) -> &Caller {
         &self.request.caller
     }

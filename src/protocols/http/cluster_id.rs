@@ -63,20 +63,23 @@ impl ClusterCheck {
         }
     }
 
-    /// Adds the cluster's ID to the response, and confirms an ancestor's ID, so that the client
-    /// can tell a restore from a node that never saw its ID.
+    /// Adds the cluster's ID to the response, and the IDs by which a client recognizes a restore.
     pub(super) fn add_headers(&self, app: &App, headers: &mut HeaderMap) {
-        // Without that confirmation, the client would take a restored cluster for a foreign one.
+        // Without its ancestors, the client would take a restored cluster for a foreign one.
         if self.relation == ClusterRelation::Unknown {
             return;
         }
         let Some(own_id) = app.announced_cluster_id() else { return };
 
-        // Both IDs consist of hexadecimal digits, so the conversions cannot fail.
+        // The IDs consist of hexadecimal digits, so the conversions cannot fail.
         headers.extend(HeaderValue::try_from(own_id).map(|value| (CLUSTER_HEADER, value)));
-        if self.relation == ClusterRelation::Ancestor {
-            let ancestor_id = HeaderValue::try_from(self.other_id.to_ascii_lowercase());
-            headers.extend(ancestor_id.map(|value| (RESTORED_FROM_HEADER, value)));
-        }
+        let ancestors = if self.relation == ClusterRelation::Ancestor {
+            // The list may be too short to have this ID.
+            HeaderValue::try_from(self.other_id.to_ascii_lowercase()).ok()
+        } else {
+            // A gateway may have dropped the client's ID from the request.
+            app.announced_ancestors().and_then(|list| HeaderValue::try_from(list).ok())
+        };
+        headers.extend(ancestors.map(|value| (RESTORED_FROM_HEADER, value)));
     }
 }

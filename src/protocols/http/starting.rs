@@ -1,5 +1,7 @@
 //! The API of a node that is [starting](crate::net::starting): it is alive, and serves nothing else.
 
+use std::sync::Arc;
+
 use axum::http::Request;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
@@ -15,11 +17,8 @@ use crate::net::protocol::ClientStream;
 
 /// Responds to `/livez` as usual, and to any other request with 503 and `reason`. Only the latter
 /// closes the connection, because clients send `/livez` before a write that they cannot repeat.
-pub fn respond_while_starting(
-    stream: ClientStream,
-    reason: &'static str,
-) -> BoxFuture<'static, ()> {
-    let service = service_fn(move |request| respond(request, reason));
+pub fn respond_while_starting(stream: ClientStream, reason: Arc<str>) -> BoxFuture<'static, ()> {
+    let service = service_fn(move |request| respond(request, Arc::clone(&reason)));
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     Box::pin(async move {
         if let Err(error) = connection.await {
@@ -28,7 +27,7 @@ pub fn respond_while_starting(
     })
 }
 
-async fn respond(request: Request<Incoming>, reason: &'static str) -> Result<Response, !> {
+async fn respond(request: Request<Incoming>, reason: Arc<str>) -> Result<Response, !> {
     if request.uri().path() == "/livez" {
         return Ok(node::live().into_response());
     }
@@ -36,5 +35,5 @@ async fn respond(request: Request<Incoming>, reason: &'static str) -> Result<Res
     // A close with unread input would reset the connection, and the client could miss the response.
     let mut body = request.into_body();
     while let Some(Ok(_discarded)) = body.frame().await {}
-    Ok(problems::NOT_READY.error(reason).while_starting().and_close().into_response())
+    Ok(problems::NOT_READY.error(&*reason).while_starting().and_close().into_response())
 }

@@ -1,7 +1,8 @@
 //! Tells clients why a node does not serve yet.
 //!
-//! At its first start, a node can wait for other nodes indefinitely. If it left its clients in the
-//! backlog, it would look hung, and their errors would point away from the cause.
+//! At its first start, or with data of an old release, a node can wait for other nodes indefinitely.
+//! If it left its clients in the backlog, it would look hung, and their errors would point away from
+//! the cause.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +23,14 @@ const CONNECTIONS_MAX: usize = 256;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends the reason to a client, and closes its connection.
-pub type RespondFn = fn(ClientStream, &'static str) -> BoxFuture<'static, ()>;
+pub type RespondFn = fn(ClientStream, Arc<str>) -> BoxFuture<'static, ()>;
 
 /// Responds to every client with `reason` until `started` completes, and then returns the acceptor.
 /// Nobody is authenticated, so `reason` must reveal nothing that needs a permission.
 pub fn respond_until(
     mut acceptor: Box<dyn Acceptor>,
     respond: RespondFn,
-    reason: &'static str,
+    reason: Arc<str>,
     started: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Box<dyn Acceptor>> {
     let protocol = Arc::new(Starting { respond, reason, pauses: Arc::default() });
@@ -44,13 +45,15 @@ pub fn respond_until(
 
 struct Starting {
     respond: RespondFn,
-    reason: &'static str,
+    reason: Arc<str>,
     pauses: Arc<ProcessPauseDetector>,
 }
 
 impl Starting {
     fn respond(&self, stream: ClientStream) -> BoxFuture<'static, ()> {
-        timeout(CONNECTION_TIMEOUT, (self.respond)(stream, self.reason)).map(drop).boxed()
+        timeout(CONNECTION_TIMEOUT, (self.respond)(stream, Arc::clone(&self.reason)))
+            .map(drop)
+            .boxed()
     }
 }
 

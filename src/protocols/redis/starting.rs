@@ -1,5 +1,7 @@
 //! The reply of a node that is [starting](crate::net::starting).
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, copy, sink};
 
@@ -9,7 +11,7 @@ use crate::net::protocol::ClientStream;
 /// Replies to the first command with `reason`. Clients retry after `LOADING`.
 pub fn respond_while_starting(
     mut stream: ClientStream,
-    reason: &'static str,
+    reason: Arc<str>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         // A client would take a reply before its command for a broken connection.

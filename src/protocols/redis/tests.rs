@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::replicator::Leadership;
 use oarlock_service::single_node::{self, SingleNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
@@ -305,18 +304,6 @@ async fn scan_cursor_of_another_process_is_rejected() {
     }
     let reply = second.connect().call(&["scan", &cursors[0]]).await;
     assert!(reply.starts_with("-ERR invalid cursor"), "{cursors:?}: {reply}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn node_uses_its_own_clock_only_if_it_knows_that_its_cluster_is_old() {
-    let node = node();
-    node.solo.pin_level(6);
-    let mut client = node.connect();
-    assert_eq!(client.call(&["pexpireat", "k", "1"]).await, ":0");
-
-    // A joining node has a low feature level too, until it has caught up with a leader.
-    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    assert!(client.call(&["time"]).await.starts_with("-LOADING"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,5 @@
 //! A credential that extends the validity of its JWTs.
 
-use oarlock_core::feature_level::LEVEL_OF_EXTENDED_JWTS;
 use serde_json::{Value, json};
 
 use super::world::{DAY_S, Transport, World, github};
@@ -104,22 +103,4 @@ async fn extension_needs_conditions_and_is_at_most_a_day() {
 
     world.administer(&format!("POST /v1/tokens {}", workload("mail", Some(day_ms)))).await;
     assert_eq!(listed(&world, "mail").await["jwt_extension_ms"], day_ms);
-}
-
-#[tokio::test(start_paused = true)]
-async fn only_credential_with_extension_needs_level_8() {
-    let world = World::empty_at(LEVEL_OF_EXTENDED_JWTS - 1).await;
-    let extended = workload("mail", Some(TWO_HOURS_MS));
-    let dry_run = json!({"identities": [extended], "dry_run": true});
-    for request in [
-        format!("POST /v1/tokens {extended}"),
-        format!("POST /v1/identities {dry_run}"),
-        change(&extended),
-    ] {
-        let (_, body) = world.send(Transport::Plain, &world.admin, &request).await;
-        assert!(body.contains("not-upgraded"), "{request}: {body}");
-    }
-
-    world.administer(&format!("POST /v1/tokens {}", workload("mail", Some(0)))).await;
-    world.administer(&change(&workload("mail", Some(0)))).await;
 }

@@ -1,10 +1,9 @@
 //! Every operation and option of the native API.
 
-use oarlock_core::feature_level::LEVEL_OF_EXTENDED_JWTS;
 use serde_json::{Map, Value, json};
 
 use super::Needs::{self, Id, Nothing, OwnRun, ValidJwt};
-use super::world::{Transport, WAITING, World, github, split};
+use super::world::{Transport, World, github, split};
 use super::{Case, cases, check, check_generated};
 
 /// The operations whose options do not matter. Each is sent without options, and with each option.
@@ -37,14 +36,14 @@ const REQUESTS: &[(Needs, &str)] = &[
     (ValidJwt, r#"PATCH /v1/leases/$FREEZE {"for_ms":700000}"#),
     (ValidJwt, r#"PATCH /v1/leases/$FREEZE {"for_ms":null}"#),
     (Id, r#"POST /v1/leases/$LEASE/hand-over {"owner":"you","ttl_ms":600000,"metadata":{"a":"b"},"request_id":"$ID0"}"#),
-    (Id, r#"POST /v1/leases/$LEASE/hand-over {"owner":"you","ttl_ms":null,"metadata":{"oarlock.kept":"yes"}}"#),
+    (ValidJwt, r#"POST /v1/leases/$LEASE/hand-over {"owner":"you","ttl_ms":null,"metadata":{"oarlock.kept":"yes"}}"#),
     (ValidJwt, r#"POST /v1/leases/$LEASE/hand-over {"owner":"you","ttl_ms":600001}"#),
     (ValidJwt, r#"POST /v1/leases/$LEASE/hand-over {"owner":"you","ttl_ms":null}"#),
     (ValidJwt, r#"POST /v1/leases/$COMMAND/hand-over {"session_id":"$SESSION"}"#),
     (ValidJwt, r#"POST /v1/leases/$COMMAND/hand-over {"as":"job"}"#),
     (ValidJwt, r#"POST /v1/leases/$LEASE/hand-over {"as":"failed-1","ttl_ms":null}"#),
     (Id, r#"POST /v1/leases/$LEASE/hand-over?Idempotency-Key=$ID0 {"session_id":"$SESSION"}"#),
-    (Id, r#"POST /v1/leases/$LEASE/hand-over {"as":"failed-1","ttl_ms":null,"metadata":{"oarlock.kept":"yes"}}"#),
+    (ValidJwt, r#"POST /v1/leases/$LEASE/hand-over {"as":"failed-1","ttl_ms":null,"metadata":{"oarlock.kept":"yes"}}"#),
     (Id, r#"POST /v1/leases/$LEASE/hand-over {"as":"new","ttl_ms":60000,"ttl_scope":"lock"}"#),
     (OwnRun, r#"POST /v1/leases/$LEASE/hand-over {"as":"job"}"#),
     (OwnRun, r#"POST /v1/leases/$LEASE/hand-over {"as":"job","ttl_ms":600000}"#),
@@ -390,9 +389,8 @@ async fn expired_jwt_extends_no_lease_whose_id_it_reads_by_name() {
     }
 }
 
-/// These are the requests of `oarlock run --held --on-failure keep` in release 0.3.0.
 #[tokio::test(start_paused = true)]
-async fn expired_jwt_makes_joined_lease_permanent_only_as_kept() {
+async fn expired_jwt_cannot_make_joined_lease_permanent_by_hand_over() {
     let world = World::with_work_of(&github("17")).await;
     let expired = world.jwt(&github("17"), -3_600);
     let join = r#"POST /v1/locks/kept {"as":"job","inside":true,"ttl_ms":9000}"#;
@@ -407,10 +405,10 @@ async fn expired_jwt_makes_joined_lease_permanent_only_as_kept() {
         persistent.expect("the lease is listed")["lease_id"].as_str().expect("a string");
     world.must(&expired, &format!("DELETE /v1/leases/{persistent_id}")).await;
 
-    for (key, expected) in [("reason", 401), ("oarlock.kept", 200)] {
+    for key in ["reason", "oarlock.kept"] {
         let body = json!({"as": "failed-1", "ttl_ms": null, "metadata": {key: "a"}});
         let request = format!("POST /v1/leases/{id}/hand-over {body}");
-        assert_eq!(world.send(Transport::Plain, &expired, &request).await.0, expected, "{key}");
+        assert_eq!(world.send(Transport::Plain, &expired, &request).await.0, 401, "{key}");
     }
 }
 
@@ -535,35 +533,5 @@ async fn expired_jwt_without_unique_run_continues_only_by_id() {
         }
         world.must(&expired, "POST /v1/leases/$LEASE/renew").await;
         world.must(&world.jwt(&holder, -72_000), "POST /terraform/net?ID=apply {}").await;
-    }
-}
-
-/// A JWT without the UID records what a node of release 0.3.0 records for any pod.
-#[tokio::test(start_paused = true)]
-async fn pod_with_jwt_keeps_lease_and_queue_position_through_upgrade() {
-    let world = World::with_work_of(&json!({"kubernetes.io": {"pod": {"name": "web-0"}}})).await;
-    let pod = json!({"kubernetes.io": {"pod": {"name": "web-0", "uid": "a"}}});
-    let retry = r#"POST /v1/locks/busy {"owner":"me","ttl_ms":600000,"wait_ms":600000,"request_id":"$ID5"}"#;
-    for left_s in [300, -3_600] {
-        let jwt = world.jwt(&pod, left_s);
-        world.must(&jwt, "POST /v1/leases/$LEASE/renew").await;
-        assert_eq!(world.send(Transport::Plain, &jwt, retry).await.0, WAITING);
-        for request in [
-            r#"POST /v1/sessions {"owner":"me","ttl_ms":600000,"request_id":"$ID3"}"#,
-            r#"POST /v1/freezes {"name":"own","owner":"me","for_ms":600000,"request_id":"$ID4"}"#,
-        ] {
-            world.must(&jwt, request).await;
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn uid_of_pod_is_recorded_only_from_level_8() {
-    let pod = json!({"kubernetes.io": {"pod": {"name": "web-0", "uid": "a"}}});
-    let acquire = r#"POST /v1/locks/a {"owner":"me","ttl_ms":600000}"#;
-    for level in [LEVEL_OF_EXTENDED_JWTS - 1, LEVEL_OF_EXTENDED_JWTS] {
-        let world = World::empty_at(level).await;
-        let lease = world.must(&world.jwt(&pod, 300), acquire).await;
-        assert_eq!(lease.contains("oarlock.pod_uid"), level == LEVEL_OF_EXTENDED_JWTS, "{lease}");
     }
 }

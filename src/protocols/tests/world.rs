@@ -12,7 +12,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
-use oarlock_core::feature_level::LEVEL;
 use oarlock_core::ids::LockName;
 use oarlock_observe::metrics::Metrics;
 use oarlock_service::Service;
@@ -107,13 +106,7 @@ pub(super) fn github(run_id: &str) -> Value {
 impl World {
     /// Creates a node with an issuer and a credential, but without locks.
     pub(super) async fn empty() -> Self {
-        Self::empty_at(LEVEL).await
-    }
-
-    /// Like [`World::empty`], at this feature level.
-    pub(super) async fn empty_at(level: u16) -> Self {
         let solo = SingleNode::new();
-        solo.pin_level(level);
         let service = single_node::serve(&solo);
         let identities = Identities::new(&service).await;
         let rights = ["admin", "acquire", "inspect", "force"].map(str::to_owned);

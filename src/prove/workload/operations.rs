@@ -102,7 +102,8 @@ impl Worker {
             return Ok(HeldLeases { request: spec.request, leases: vec![lease], deadline });
         }
 
-        let (granted, deadline) = client.acquire_many(self.multi_lock_request(spec)).await?;
+        let (granted, deadline) =
+            client.acquire_locks(self.multi_lock_request(spec).into(), |_| {}).await?;
         Ok(HeldLeases { request: spec.request, leases: granted.leases, deadline })
     }
 
@@ -321,10 +322,10 @@ fn error_outcome(error: &ClientError) -> Outcome {
         ClientError::Unreachable(_) | ClientError::Insecure(_) => {
             Outcome::Failed(Rejection { kind: "unreachable".to_owned(), holders: Vec::new() })
         }
-        ClientError::Unknown(reason) => Outcome::Unknown(reason.clone()),
         ClientError::Protocol(reason) => {
             Outcome::Unknown(format!("{UNPARSABLE_RESPONSE}: {reason}"))
         }
+        other => Outcome::Unknown(other.to_string()),
     }
 }
 

@@ -102,7 +102,7 @@ fn evaluate(leader: NodeId, hashes: &MemberHashes, voters: &BTreeSet<NodeId>) ->
         .filter(|&id| id != leader && agree(hashes, leader, id) == Some(false))
         .collect();
 
-    // Missing hashes alone raise no alarm, because the members may run an older release.
+    // Missing hashes alone raise no alarm, because the members may be down.
     if different.is_empty() || quorum_agrees_with(leader, hashes, voters) {
         return HashCheckResult { different, lacks_quorum: false, successors: Vec::new() };
     }
@@ -231,7 +231,7 @@ impl RaftReplicator {
     /// Collects the hashes of the voters, and acts on the result.
     ///
     /// Returns false if a response had no index in common with the leader, so that a retry may
-    /// help. A member that is down or runs an older release does not cause a retry.
+    /// help. A member that is down does not cause a retry.
     async fn check_hashes(&self, scope: CheckScope) -> bool {
         let voters = self.voter_ids();
         let responses = self.collect_hashes(&voters, scope).await;
@@ -286,7 +286,7 @@ impl RaftReplicator {
         hashes
     }
 
-    /// Requests a member's hashes. There are none if it is down, slow or runs an older release.
+    /// Requests a member's hashes. There are none if it is down or slow.
     async fn fetch_hashes(
         &self,
         id: NodeId,
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(
             result([same, &[], &[]]),
             HashCheckResult::default(),
-            "the other members may run an older release"
+            "the other members may be down"
         );
         assert_eq!(result([same, &[(9, 1)], &[]]), HashCheckResult::default(), "no common entry");
         let one = HashCheckResult { different: BTreeSet::from([3]), ..HashCheckResult::default() };
@@ -392,7 +392,7 @@ mod tests {
             agree(&deciding_hashes(1, &responses), 1, 2)
         };
         assert_eq!(verdict(&own), Some(true));
-        assert_eq!(verdict(&[(9, 5)]), Some(true), "an older release sends no summaries");
+        assert_eq!(verdict(&[(9, 5)]), Some(true), "the member has no summary yet");
         assert_eq!(verdict(&[(9, 5), (SUMMARY_FLAG + 20, 2)]), Some(false));
         assert_eq!(verdict(&[(9, 6), (SUMMARY_FLAG + 20, 1)]), Some(false));
         assert_eq!(verdict(&[(SUMMARY_FLAG + 20, 1)]), None, "the rows were not compared");

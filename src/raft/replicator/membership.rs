@@ -171,7 +171,7 @@ impl RaftReplicator {
         }
 
         // The arguments are swapped: the change would remove the learner that was meant to vote.
-        // Peers of older releases could not decode a more specific error.
+        // Release 0.6.0 could not decode a more specific error.
         if is_voter(membership, new) && !is_voter(membership, old) {
             return Ok(Err(MembershipError::NoSuchMember(new)));
         }

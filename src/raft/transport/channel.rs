@@ -9,7 +9,7 @@
 //! lists.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
 use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
 use crate::transport::wire::{
-    self, ACCEPTS_REVERSE, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose, Request, Response,
+    self, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose, Request, Response,
 };
 
 /// Timeout for opening a stream to one address, and again for the handshake on it. Each step takes
@@ -85,8 +85,6 @@ struct RemoteEnd {
     last_rejection: Mutex<String>,
     /// Attempts that were started since the peer last sent a welcome.
     attempts_since_welcome: AtomicU32,
-    /// Whether the peer's latest welcome had the flag [`ACCEPTS_REVERSE`].
-    accepts_reverse: AtomicBool,
 }
 
 /// The addresses at which a peer may be found, and the instance that is expected there.
@@ -120,7 +118,6 @@ impl PeerChannel {
             location: Mutex::new(PeerLocation { address, ..PeerLocation::default() }),
             last_rejection: Mutex::default(),
             attempts_since_welcome: AtomicU32::new(0),
-            accepts_reverse: AtomicBool::new(false),
         };
         Self {
             remote: Arc::new(remote),
@@ -275,11 +272,6 @@ impl PeerChannel {
             return Ok(connection);
         }
         self.connection().await
-    }
-
-    /// Returns whether this channel is connected to a peer that accepts a reverse connection.
-    pub(super) fn accepts_reverse(&self) -> bool {
-        self.is_connected() && self.remote.accepts_reverse.load(Ordering::Relaxed)
     }
 
     /// Opens a reverse connection to the peer, which the caller then serves.
@@ -440,7 +432,7 @@ impl RemoteEnd {
         let local = &self.local;
         let hello = local.hello(self.peer, purpose);
         frame::write_all(writer, &wire::frame(KIND_HELLO, 0, &hello)).await?;
-        let (flags, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
+        let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
         let welcome = match reply {
             Ok(welcome) => welcome,
             Err(reason) => {
@@ -459,7 +451,6 @@ impl RemoteEnd {
         if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, purpose) {
             return Ok(Err(reason));
         }
-        self.accepts_reverse.store(flags & ACCEPTS_REVERSE != 0, Ordering::Relaxed);
 
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
         // Only a current member's control channel records the incumbent. It does so before the
@@ -472,12 +463,12 @@ impl RemoteEnd {
             local.verifier.processes.set_incumbent(self.peer, incarnation);
         }
 
-        // Members exchange reports on their disks, to detect copied or reverted ones. An older
-        // release, or a node that is not a member yet, sends none.
+        // Members exchange reports on their disks, to detect copied or reverted ones. A node that is
+        // not a member yet sends none.
         if handshake::has_reports(&hello, &welcome) {
-            handshake::dial(local, &hello, &welcome, self.sets_incumbent(), reader, writer).await
+            handshake::dial(local, self.peer, self.sets_incumbent(), reader, writer).await
         } else {
-            Ok(handshake::verify_legacy(local, self.peer, welcome.mark).await)
+            Ok(handshake::accept_without_reports(local, self.peer, welcome.mark).await)
         }
     }
 

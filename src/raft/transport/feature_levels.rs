@@ -9,39 +9,38 @@
 //! release does not support the log's level is rejected in the handshake. If it receives such an
 //! entry anyway, it halts.
 //!
+//! # The minimum level
+//!
+//! A leader never writes below [`LEVEL_MIN`], whoever is absent. Its first entry thus raises a log of
+//! an old release to that level. A peer that does not support the minimum is rejected, and so is one
+//! whose pin asks for a rollback that this entry would prevent. The rejection is not permanent: the
+//! peer keeps its data, and joins after its upgrade.
+//!
 //! # Pinning
 //!
 //! An operator can pin the level with `behaviour_level_max` on any member, to keep a downgrade
-//! possible. That member still announces the highest level that it supports, so a pin never causes
-//! a rejection. The pin is sent in the high byte of the same number, so the leader always receives
-//! both together. A release without pinning reads that number as a level above its own, which is
-//! correct.
+//! possible. That member still announces the highest level that it supports, so a pin below the
+//! log's level causes no rejection. The pin is sent in the high byte of the same number, so the leader always receives
+//! both together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use oarlock_core::command::LEVEL;
+use oarlock_core::feature_level::{LEVEL, LEVEL_MIN, UPGRADE_PATHS};
 use oarlock_service::replicator::LevelStatus;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
 
-/// The lowest feature level. Every release supports it.
+/// The level of an empty log.
 pub(crate) const FIRST: u16 = 1;
-
-/// Members that support this level exchange reports in the handshake. No log entry depends on it.
-pub(super) const LEVEL_OF_REPORTS: u16 = 6;
-
-/// Members that support this level can decode `Request::ReportWithIncarnations`,
-/// `Request::Diverged` and the `CommitStalled` alarm.
-pub(crate) const LEVEL_OF_INCUMBENTS: u16 = 7;
 
 /// The error message for a command that needs a higher feature level than the log can use yet.
 pub(crate) const LEVEL_NOT_RAISED: &str = "a member is unreachable, runs an older release, or pins the feature level with \
      `behaviour_level_max`";
 
 /// Extracts the highest supported level from an announced number.
-pub(super) fn supported_level(announced: u16) -> u16 {
+fn supported_level(announced: u16) -> u16 {
     announced & 0xff
 }
 
@@ -60,6 +59,8 @@ fn allowed_level(announced: u16) -> u16 {
 pub struct FeatureLevels {
     /// The number that this node announces: supported level in the low byte, pin in the high byte.
     own: AtomicU16,
+    /// [`LEVEL_MIN`], except in tests.
+    min: AtomicU16,
     /// The highest level of any entry that this node has applied.
     in_use: AtomicU16,
     /// The number that each peer announced in its latest handshake.
@@ -70,7 +71,7 @@ impl Default for FeatureLevels {
     fn default() -> Self {
         let own = AtomicU16::new(LEVEL);
         let in_use = AtomicU16::new(FIRST);
-        Self { own, in_use, announced: Mutex::default() }
+        Self { own, min: AtomicU16::new(LEVEL_MIN), in_use, announced: Mutex::default() }
     }
 }
 
@@ -126,6 +127,16 @@ impl FeatureLevels {
         self.own.store(level, Ordering::Release);
     }
 
+    /// Lowers the minimum level, so that tests can negotiate while it is also the highest one.
+    pub fn pretend_min(&self, level: u16) {
+        self.min.store(level, Ordering::Release);
+    }
+
+    /// Returns the lowest level at which this node writes and serves.
+    pub fn min(&self) -> u16 {
+        self.min.load(Ordering::Acquire)
+    }
+
     /// Returns the highest level of any entry that this node has applied.
     pub(crate) fn in_use(&self) -> u16 {
         self.in_use.load(Ordering::Acquire)
@@ -152,17 +163,26 @@ impl FeatureLevels {
         lock(&self.announced).retain(|id, _| !removed.contains(id));
     }
 
-    /// Fails if a node that announces this number cannot apply the log of this cluster.
+    /// Fails if a node that announces this number cannot apply the entries that this node writes.
     pub(super) fn check(&self, node_id: NodeId, announced: u16) -> Result<(), String> {
-        let level = supported_level(announced);
-        let in_use = self.in_use();
-        if level >= in_use {
-            return Ok(());
+        let (in_use, min) = (self.in_use(), self.min());
+        let supported = supported_level(announced);
+        if supported < in_use {
+            return Err(format!(
+                "node {node_id} supports feature levels up to {supported}, but the cluster is at \
+                 level {in_use}; upgrade that node"
+            ));
         }
-        Err(format!(
-            "node {node_id} supports feature levels up to {level}, but the cluster is at level \
-             {in_use}; upgrade that node"
-        ))
+
+        let allowed = allowed_level(announced);
+        if in_use < min && allowed < min {
+            let verb = if allowed < supported { "permits" } else { "supports" };
+            return Err(format!(
+                "node {node_id} {verb} feature levels up to {allowed}, but the other node needs \
+                 level {min}; {UPGRADE_PATHS}"
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the level at which the leader may write.
@@ -173,14 +193,15 @@ impl FeatureLevels {
     /// A node allows the highest level that its release supports, unless an operator has pinned a
     /// lower one.
     pub fn to_write(&self, other_members: impl FnOnce() -> Option<Vec<NodeId>>) -> u16 {
+        // The level never decreases, not even for a pin, because the log already has such entries.
+        let lowest_level = self.in_use().max(self.min());
         let own_level = allowed_level(self.own());
-        let in_use = self.in_use();
-        if own_level <= in_use {
-            return in_use;
+        if own_level <= lowest_level {
+            return lowest_level;
         }
 
         // An unresponsive member may return with an older release.
-        let Some(other_members) = other_members() else { return in_use };
+        let Some(other_members) = other_members() else { return lowest_level };
 
         let announced = lock(&self.announced);
         let mut common_level = own_level;
@@ -189,18 +210,18 @@ impl FeatureLevels {
             let member_level = announced.get(&id).copied().map_or(FIRST, allowed_level);
             common_level = common_level.min(member_level);
         }
-
-        // The level never decreases, not even for a pin, because the log already has such entries.
-        common_level.max(in_use)
+        common_level.max(lowest_level)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::rejection::is_permanent;
 
     fn of_three(second: u16, third: Option<u16>) -> FeatureLevels {
         let levels = FeatureLevels::default();
+        levels.pretend_min(FIRST);
         levels.pretend(3);
         levels.announced(2, second);
         if let Some(third) = third {
@@ -219,6 +240,7 @@ mod tests {
         assert_eq!(written(&of_three(3, None)), 1, "node 3 has announced nothing");
         assert_eq!(written(&of_three(9, Some(9))), 3, "no further than this build");
         let alone = FeatureLevels::default();
+        alone.pretend_min(FIRST);
         alone.pretend(2);
         assert_eq!(alone.to_write(|| Some(Vec::new())), 2);
         // Nodes that are not members are ignored.
@@ -250,7 +272,30 @@ mod tests {
         own.applied(3);
         assert_eq!(written(&own), 3, "nor does it lower the level");
         assert_eq!(own.check(3, pinned(2)), Ok(()));
-        assert!(pinned(2) >= 3, "a released build takes it for one that knows its levels");
+    }
+
+    #[test]
+    fn leader_writes_minimum_level_whoever_is_absent() {
+        let levels = FeatureLevels::default();
+        levels.applied(4);
+        assert_eq!(levels.to_write(|| None), LEVEL_MIN);
+        assert_eq!(levels.to_write(|| Some(vec![2, 3])), LEVEL_MIN);
+    }
+
+    #[test]
+    fn peer_below_minimum_level_is_rejected_with_both_upgrade_paths() {
+        let levels = FeatureLevels::default();
+        levels.applied(LEVEL_MIN - 1);
+        let pinned_below = LEVEL_MIN | ((LEVEL_MIN - 1) << 8);
+        for announced in [LEVEL_MIN - 1, pinned_below] {
+            let reason = levels.check(2, announced).expect_err("the peer is rejected");
+            assert!(reason.contains(UPGRADE_PATHS) && !is_permanent(&reason), "{reason}");
+        }
+        assert_eq!(levels.check(2, LEVEL_MIN | (LEVEL_MIN << 8)), Ok(()));
+
+        levels.applied(LEVEL_MIN);
+        assert_eq!(levels.check(2, pinned_below), Ok(()), "no rollback is left to protect");
+        assert!(levels.check(2, LEVEL_MIN - 1).is_err());
     }
 
     #[test]

@@ -14,7 +14,7 @@
 //! the other's verdict before it trusts a report. The listener's verdict is in its response. The
 //! dialer accepts by using the connection, whose first ping it sends immediately.
 //!
-//! Peers below feature level 6 exchange no reports. They are checked by their hello or welcome.
+//! A node that is not a member yet has no disk to report on, so its connections skip this half.
 
 use std::io;
 
@@ -22,7 +22,6 @@ use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::incarnation::Incarnation;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::transport::feature_levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, supported_level};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, STARTING};
 use crate::transport::verification::{
@@ -61,13 +60,7 @@ impl InboundPeer {
 
 /// Returns whether both nodes exchange reports on this connection.
 pub(super) fn has_reports(hello: &Hello, welcome: &Welcome) -> bool {
-    let are_members = hello.mark.is_some() && welcome.mark.is_some();
-    are_members && common_level(hello, welcome) >= LEVEL_OF_REPORTS
-}
-
-/// Returns the highest feature level that both nodes support.
-fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
-    supported_level(hello.level).min(supported_level(welcome.level))
+    hello.mark.is_some() && welcome.mark.is_some()
 }
 
 /// Runs the dialer's side. The inner error is the reason for a rejection.
@@ -76,23 +69,15 @@ fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
 /// connected to every member.
 pub(super) async fn dial(
     local: &LocalNode,
-    hello: &Hello,
-    welcome: &Welcome,
+    peer: NodeId,
     sets_incumbent: bool,
     reader: &mut FrameReader<impl AsyncRead + Unpin>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<HandshakeResult> {
-    let peer = hello.to;
     let verifier = &local.verifier;
 
-    // Exchange reports. An older peer can decode neither `ReportWithIncarnations` nor `Diverged`.
-    let supports_incumbents = common_level(hello, welcome) >= LEVEL_OF_INCUMBENTS;
-    let own_report = verifier.report(peer);
-    let request = if supports_incumbents {
-        Request::ReportWithIncarnations(own_report, verifier.known_incarnations())
-    } else {
-        Request::Report(own_report)
-    };
+    let request =
+        Request::ReportWithIncarnations(verifier.report(peer), verifier.known_incarnations());
     // Nothing else is in flight during the handshake, so the id does not matter.
     let request_id = 0;
     frame::write_all(writer, &wire::request(request_id, &request)).await?;
@@ -116,7 +101,7 @@ pub(super) async fn dial(
     // rejects as a duplicate, finds out that it has to exit.
     if let Err(reason) = check_report(local, peer, &report) {
         // If this node has the longer log, the peer cannot see the divergence itself.
-        if reason == DIVERGED && supports_incumbents {
+        if reason == DIVERGED {
             frame::write_all(writer, &wire::request(request_id, &Request::Diverged)).await?;
         }
         return Ok(Err(reason));
@@ -152,11 +137,9 @@ pub(super) async fn accept(
     reader: &mut FrameReader<impl AsyncRead + Unpin>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<HandshakeResult<InboundPeer>> {
-    // An older release sends its report without the incarnations that it knows.
-    let (id, report, known_incarnations) = match reader.next::<Request>(KIND_REQUEST).await? {
-        (id, Request::Report(report)) => (id, report, Vec::new()),
-        (id, Request::ReportWithIncarnations(report, incarnations)) => (id, report, incarnations),
-        _ => return Err(io::Error::other("the peer sent no state report in the handshake")),
+    let (id, request) = reader.next::<Request>(KIND_REQUEST).await?;
+    let Request::ReportWithIncarnations(report, known_incarnations) = request else {
+        return Err(io::Error::other("the peer sent no state report in the handshake"));
     };
 
     let verdict = match check_report(local, peer, &report) {
@@ -181,15 +164,14 @@ pub(super) async fn accept(
     Ok(verdict.map(|guard| InboundPeer { guard, durable: report.durable }))
 }
 
-/// Accepts a peer that exchanges no reports, by the state in its hello or welcome.
-pub(super) async fn verify_legacy(
+/// Accepts a peer by its hello or welcome, because one of the two nodes is not a member yet.
+pub(super) async fn accept_without_reports(
     local: &LocalNode,
     peer: NodeId,
     state: Option<HelloState>,
 ) -> HandshakeResult {
     // A node that is not a member yet describes neither its process nor its disk.
     let Some(state) = state else { return Ok(None) };
-    local.verifier.check_legacy_peer(peer, state)?;
 
     // Only a report has the incarnation number.
     let incarnation = Incarnation { number: 0, process: state.process };

@@ -15,9 +15,7 @@
 //!
 //! # Encoding
 //!
-//! The time is part of the request id: [`TIMED`], then the milliseconds, then a counter. A release
-//! before 0.5.0 treats it as any other id, and never sets that bit itself, so nothing has to be
-//! negotiated.
+//! The time is part of the request id: [`TIMED`], then the milliseconds, then a counter.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oarlock_service::diagnostics::Link;
 use oarlock_service::replicator::ForwardError;
-use oarlock_service::rpc::batch::is_checked_in_batch;
 use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{
@@ -22,7 +21,6 @@ use tokio::time::Instant;
 use crate::transport::append_timeout::AppendTimeout;
 use crate::transport::channel::PeerChannel;
 use crate::transport::conflict_hint::LogEndAtElection;
-use crate::transport::feature_levels::{self, LEVEL_OF_REPORTS};
 use crate::transport::forward_batch::{self, ForwardBatch};
 use crate::transport::local_node::LocalNode;
 use crate::transport::stream::Connector;
@@ -207,14 +205,10 @@ impl Peers {
         };
         self.check_supported(to, &request)?;
 
-        // Commands that never wait at the leader share one RPC, if the peer's release has the
-        // feature level for that. A batch returns the commands that need an RPC of their own.
-        let supports_level = |level| self.local.levels.of(to) >= Some(level);
-        // An older leader skips some checks in a batch, so a command that needs them goes alone.
-        let may_batch = supports_level(RpcRequest::ProposeAll(Vec::new()).level())
-            && is_checked_in_batch(&request, supports_level);
+        // Commands that never wait at the leader share one RPC. A batch returns the commands that
+        // need an RPC of their own.
         let request = match request {
-            RpcRequest::Propose(command) if may_batch && forward_batch::is_batchable(&command) => {
+            RpcRequest::Propose(command) if forward_batch::is_batchable(&command) => {
                 match peer.batch.forward(&peer.control, credential_id.clone(), command).await {
                     Ok(response) => return response,
                     Err(command) => RpcRequest::Propose(command),
@@ -233,29 +227,19 @@ impl Peers {
     /// Each release supports the requests up to some feature level, which it announces in the
     /// handshake.
     fn check_supported(&self, peer: NodeId, request: &RpcRequest) -> Result<(), ForwardError> {
-        // Every release supports the first level, so such a request needs no earlier handshake.
+        // Every accepted peer supports the minimum level, so such a request needs no handshake first.
         let request_level = request.level();
-        if request_level <= feature_levels::FIRST {
+        if request_level <= self.local.levels.min() {
             return Ok(());
         }
 
         let Some(peer_level) = self.local.levels.of(peer) else {
             return Err(ForwardError::NotSent("no handshake with that node yet".to_owned()));
         };
-        if peer_level >= request_level {
-            return Ok(());
-        }
-
-        // If the request needs the whole cluster at a level, return the error that the leader
-        // itself would return. Any other request depends only on that peer, and gets a retryable
-        // error.
-        if request.required_feature_level().is_some() {
+        if peer_level < request_level {
             return Err(ForwardError::Remote(ServiceError::NotUpgraded));
         }
-        Err(ForwardError::Remote(ServiceError::Overloaded(format!(
-            "node {peer} runs an older release that does not support this request; upgrade all \
-             nodes"
-        ))))
+        Ok(())
     }
 
     /// Sends the leader's status to every connected peer.
@@ -265,12 +249,10 @@ impl Peers {
         }
     }
 
-    /// Reports this node's durable state to every connected peer that supports reports.
+    /// Reports this node's durable state to every connected peer.
     pub fn report(&self) {
         for (id, peer) in self.others() {
-            if self.local.levels.of(id) >= Some(LEVEL_OF_REPORTS) {
-                peer.control.notify(&Request::Report(self.local.verifier.report(id)));
-            }
+            peer.control.notify(&Request::Report(self.local.verifier.report(id)));
         }
     }
 

@@ -13,9 +13,8 @@
 //!
 //! So a follower that receives heartbeats can also forward. It uses the reverse connection whenever
 //! that is open, so forwarding depends on the same direction as the heartbeats, and a rule that comes
-//! and goes interrupts nothing. Its own control connection serves only without a reverse one, as with
-//! a leader of an older release. The requests do not share the leader's control connection, because
-//! large responses would delay the heartbeats.
+//! and goes interrupts nothing. Its own control connection serves only without a reverse one. The
+//! requests do not share the leader's control connection, because large responses would delay the heartbeats.
 //!
 //! The handshake is the usual one, and the roles change after it. The rules for accepting a process
 //! depend on who has dialed, and thus apply unchanged.
@@ -44,7 +43,7 @@ use crate::transport::wire::Purpose;
 /// connection, if it can.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps a reverse connection open to every peer that accepts one, and serves the requests on it.
+/// Keeps a reverse connection open to every connected peer, and serves the requests on it.
 /// Dropping the future closes the connections.
 pub fn serve_peers(peers: Arc<Peers>, handlers: Arc<Handlers>) -> BoxFuture<'static, ()> {
     // The future is boxed, so that it is compiled only in this crate.
@@ -57,7 +56,7 @@ pub fn serve_peers(peers: Arc<Peers>, handlers: Arc<Handlers>) -> BoxFuture<'sta
             task_by_peer.retain(|_, task| !task.is_finished());
 
             for (peer, channels) in peers.others() {
-                if task_by_peer.contains_key(&peer) || !channels.control.accepts_reverse() {
+                if task_by_peer.contains_key(&peer) || !channels.control.is_connected() {
                     continue;
                 }
                 let local = Arc::clone(&peers.local);

@@ -182,7 +182,7 @@ fn check_hello(
 /// `None` if the peer did not identify its process.
 ///
 /// The rule accepts one process per member, and rejects copied or reverted data directories.
-/// Members check this by exchanging reports on their disks. Older (legacy) releases send no report.
+/// Members check this by exchanging reports on their disks.
 async fn verify_peer(
     hello: &Hello,
     local: &LocalNode,
@@ -208,7 +208,7 @@ async fn verify_peer(
         return Err(reject_hello(writer, STARTING.to_owned()).await);
     }
     // A node that is not a member yet sends no `mark`.
-    match handshake::verify_legacy(local, hello.from, hello.mark).await {
+    match handshake::accept_without_reports(local, hello.from, hello.mark).await {
         Ok(guard) => {
             send_hello_reply(writer, &Ok(welcome)).await?;
             Ok(guard.map(InboundPeer::without_report))

@@ -85,12 +85,7 @@ impl PartialSnapshot {
     async fn install(self, raft: &Arc<dyn RaftPeer>) -> io::Result<Response> {
         let Self { vote, meta, file, .. } = self;
         let snapshot = blocking(move || file.finish()).await.inspect_err(|error| {
-            // An older leader verifies its file only when it starts, and sends the same bytes again.
-            tracing::error!(
-                %error,
-                "cannot store the leader's snapshot; check this node's disk, and restart the \
-                 leader if it runs a release before 0.5.0"
-            );
+            tracing::error!(%error, "cannot store the leader's snapshot; check this node's disk");
         })?;
         if *snapshot.meta() != meta {
             return Err(io::Error::other(

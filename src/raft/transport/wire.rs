@@ -34,7 +34,7 @@ pub const KIND_REQUEST: u8 = 0x71;
 pub const KIND_RESPONSE: u8 = 0x72;
 
 /// A flag in the request id of a welcome: the listener accepts connections with
-/// [`Purpose::Reverse`]. A release before 0.5.0 sends zero there, and ignores the id.
+/// [`Purpose::Reverse`]. Release 0.6.0 opens none without it.
 pub(super) const ACCEPTS_REVERSE: u64 = 1;
 
 /// A flag in the request id of a hello: the dialer wants only the welcome, as `cluster_query`
@@ -184,17 +184,16 @@ pub enum Request {
     Join(Box<JoinRequest>),
     /// A forwarded request on behalf of the client with this credential.
     CallAs(String, RpcRequest),
-    /// The durable state of both nodes, sent as the first request of a connection. A leader also
-    /// sends it as a one-way message while its log grows.
+    /// The durable state of both nodes, which a leader sends as a one-way message while its log
+    /// grows.
     Report(PeerReport),
-    /// Replaces `Report` as the first request between nodes of feature level 7. It adds the
-    /// incarnations that the sender has recorded or is connected to.
+    /// The first request of a connection: a `Report` with the incarnations that the sender has
+    /// recorded or is connected to.
     ReportWithIncarnations(PeerReport, Vec<(NodeId, Incarnation)>),
     /// The dialer has found that the two nodes committed different entries, and closes the
-    /// connection. No response. Since feature level 7.
+    /// connection. No response.
     Diverged,
-    /// Asks to which members the node can connect. A release up to 0.5.0 closes the connection
-    /// instead, so this is sent on a bootstrap connection, which carries nothing of value.
+    /// Asks to which members the node can connect. It is sent on a bootstrap connection.
     Contacts,
 }
 

@@ -12,7 +12,7 @@
 //!
 //! Rule 2 reveals lease ids, so neither rule raises a TTL above 60 s or extends a maximum hold
 //! time. The one exception is `oarlock run --on-failure keep`: a half-migrated database must stay
-//! locked. It sends a failure report, or a hand-over in release 0.3.0 and below feature level 8.
+//! locked. It sends a failure report.
 //!
 //! The state can change between this decision and the application of the command. A request that
 //! could then acquire a lock is therefore never passed on as it is:
@@ -29,7 +29,7 @@
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Acquire, AcquireExtras, Claim, Command, HandOver, KEPT_KEY, LeaseLifetime, Mutation, Operation,
+    Acquire, AcquireExtras, Claim, Command, HandOver, LeaseLifetime, Mutation, Operation,
     Precondition, Txn, TxnOp,
 };
 use oarlock_core::ids::{LeaseId, LockName, Token};
@@ -479,18 +479,11 @@ impl Continuation<'_> {
         }
     }
 
-    /// Whether a successor with this TTL lasts no longer than the lease, or keeps the lock of a
-    /// failed command. A maximum hold time would start again with the successor.
+    /// Whether a successor with this TTL lasts no longer than the lease. A maximum hold time would
+    /// start again with the successor.
     fn may_hand_over(&self, request: &HandOver, new_ttl_ms: Option<u64>) -> bool {
         // The state machine reports a lease that has ended.
         let Some(limits) = self.machine.lease_limits(request.lease_id) else { return true };
-
-        // `oarlock run --on-failure keep` may lift all limits, because a half-migrated database
-        // must stay locked.
-        let is_keep = request.metadata.get(KEPT_KEY).is_some();
-        if is_keep && !limits.is_freeze_or_persistent {
-            return true;
-        }
 
         limits.max_hold_ms.is_none() && is_ttl_allowed(limits.ttl_ms, new_ttl_ms)
     }

@@ -7,14 +7,9 @@
 //! 1. Authorization. The request was authorized for the locks that it names. This step covers the
 //!    locks that only the state knows: the others of its named holder. It also checks that a
 //!    release of kept leases is for the caller's own identity.
-//! 2. The feature level. A command with acquire options, a named holder, an edit, a failure or the
-//!    removal of a waiter fails with `NotUpgraded` if the cluster does not support it.
+//! 2. The feature level. A command that the cluster does not support fails with `NotUpgraded`. The
+//!    batcher protects the log too, but rejects a whole batch.
 //! 3. Charging. The command gets the account of its caller, and must fit into the quotas.
-//!
-//! Step 2 only selects the error, and skips all other commands (see [`checked_level`]). The log is
-//! protected by the batcher, which checks the level of every command. Most of the skipped commands
-//! work at every level. A plain transaction does not, and relies on the batcher, whose rejection
-//! reaches the client as the retryable `Overloaded`. A check here would change that released error.
 
 use std::borrow::Cow;
 
@@ -23,7 +18,7 @@ use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
 use crate::leader::quota::{Grouping, Payer, Receipt};
-use crate::rpc::command_info::{CommandInfo, checked_level};
+use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
@@ -62,7 +57,9 @@ impl LeaderService {
             ));
         }
 
-        self.check_level(checked_level(command))?;
+        if !self.replicator.writes_level(command.level()) {
+            return Err(ServiceError::NotUpgraded);
+        }
 
         // Part of the capacity for freezes is reserved for operators and schedules. That also
         // applies to callers that are not charged.
@@ -77,14 +74,6 @@ impl LeaderService {
             None => (Cow::Borrowed(command), Receipt::default()),
         };
         Ok(Admission::Admitted { command, receipt })
-    }
-
-    /// Fails if a request needs a feature level that the cluster has not reached.
-    pub(super) fn check_level(&self, required_level: Option<u16>) -> Result<(), ServiceError> {
-        match required_level {
-            Some(level) if !self.replicator.writes_level(level) => Err(ServiceError::NotUpgraded),
-            Some(_) | None => Ok(()),
-        }
     }
 
     /// Step 5, admit: executes a single command if it passes the leader's checks.

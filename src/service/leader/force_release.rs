@@ -4,8 +4,8 @@
 //! The leader releases the remaining grants individually by fencing token. It only includes grants
 //! that existed when the request arrived, so later holders are not affected.
 
-use oarlock_core::command::{Command, ForceTarget, LEVEL_OF_NAMED_OPENING, Operation};
-use oarlock_core::ids::{LockName, Token};
+use oarlock_core::command::{Command, ForceTarget, Operation};
+use oarlock_core::ids::LockName;
 use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
@@ -36,24 +36,11 @@ impl LeaderService {
             return Ok(self.reject(rejection));
         }
 
-        // The caller passes only force releases. Any other command needs no special handling.
-        let Operation::ForceRelease { name, target, lock_delay, .. } = &command.operation else {
-            return self.execute(command).await;
-        };
-        match target {
-            ForceTarget::Waiter(_) => self.execute(command).await,
-            ForceTarget::Token(token) => {
-                // While the cluster is below this feature level, a release by token cannot change
-                // the lock-delay that the grant has left behind. A release of all holders can, so
-                // it is used if the lock has had no holder since. Unlike the single command, that
-                // check is not atomic.
-                let is_below_level = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
-                if is_below_level && lock_delay.is_some() && self.is_left_closed(name, *token) {
-                    return self.execute(&with_target(command, ForceTarget::All)).await;
-                }
-                self.execute(command).await
+        match &command.operation {
+            Operation::ForceRelease { name, target: ForceTarget::All, .. } => {
+                self.force_release_all(name, command).await
             }
-            ForceTarget::All => self.force_release_all(name, command).await,
+            _ => self.execute(command).await,
         }
     }
 
@@ -97,13 +84,6 @@ impl LeaderService {
                 }
             }
         }
-    }
-
-    /// Whether the grant with this token was the lock's last, and the lock has been unavailable
-    /// since.
-    fn is_left_closed(&self, name: &LockName, token: Token) -> bool {
-        let lock = self.replicator.with_machine(|machine| machine.lock(name, 0, 0));
-        lock.holder_count == 0 && lock.last_token == Some(token) && lock.closed_until.is_some()
     }
 }
 

@@ -6,9 +6,7 @@ use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use oarlock_core::command::{
-    Command, ForceTarget, LEVEL_OF_ACCOUNTS, Operation, RecordPrecondition,
-};
+use oarlock_core::command::{Command, ForceTarget, Operation, RecordPrecondition};
 use oarlock_core::ids::{LeaseId, LockName, Reason};
 use oarlock_core::limits::RECORD_BYTES_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -207,16 +205,14 @@ impl LeaderService {
             .check_permission_by_id(credential_id, route_actions::FORCE, scope_of(&frozen))
             .is_ok();
         let total_count = self.access.schedules().count();
-        let cluster_usage = limits::schedules(self.replicator.as_ref(), total_count, has_force);
+        let cluster_usage = limits::schedules(total_count, has_force);
         if cluster_usage.is_full {
             return Ok(Some(ScheduleError::TooMany { limit: cluster_usage.limit }));
         }
 
-        // An anonymous caller has no identity to charge. Usage is charged to every identity only
-        // once the whole cluster is upgraded to the feature level `LEVEL_OF_ACCOUNTS`.
+        // An anonymous caller has no identity to charge.
         if let Some(credential_id) = credential_id
             && let Some(identity) = self.access.identity(credential_id)
-            && self.replicator.writes_level(LEVEL_OF_ACCOUNTS)
         {
             let own_count = self.access.schedules().count_made_by(&identity.credential.name);
             let added = 1;

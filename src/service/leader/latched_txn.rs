@@ -10,7 +10,6 @@ use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
 
 use crate::leader::LeaderService;
 use crate::leader::latches::{LatchGuard, PARK_TIMEOUT, SLOW_PARK_TIMEOUT};
-use crate::rpc::command_info::checked_level;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NOT_PARKED, ResponseBody, RpcResponse};
 
@@ -29,8 +28,6 @@ impl LeaderService {
         let Some(txn) = txn_of(command) else {
             return self.admit_and_execute(credential_id, command).await;
         };
-        // A transaction that the cluster does not support must fail now, and not after a conflict.
-        self.check_level(checked_level(command))?;
 
         let arrived_at = self.latches.next_moment();
         // A retry keeps its parked latches even if it now has further keys, such as those of a

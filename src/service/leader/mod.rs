@@ -250,15 +250,7 @@ impl LeaderService {
         if !leadership.serving_here {
             return Err(ServiceError::NotLeader(leadership.leader_id));
         }
-
-        // A cluster whose feature level is too low for freezes has none, so an empty list is the
-        // correct response, and not an error.
-        if matches!(request, RpcRequest::Read(Query::Freezes { .. })) {
-            return Ok(());
-        }
-        // The whole cluster must be upgraded to the feature level that the request itself needs.
-        // The commands in it are checked separately, when they are admitted.
-        self.check_level(info.own_cluster_level())
+        Ok(())
     }
 
     /// Returns a response with the current lease time.

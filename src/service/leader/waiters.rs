@@ -15,7 +15,6 @@ use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use oarlock_core::command::Operation;
-use oarlock_core::feature_level::LEVEL_OF_CLOSED_CONNECTIONS;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{Grant, LeaseEnd};
 use tokio::sync::oneshot;
@@ -181,8 +180,8 @@ impl Drop for Waiter<'_> {
             return;
         }
         // The grace period is short if the gateway has reported that the client closed its
-        // connection. Below this feature level, the cluster has no command for that.
-        let detach = if is_closed && self.replicator.writes_level(LEVEL_OF_CLOSED_CONNECTIONS) {
+        // connection.
+        let detach = if is_closed {
             Operation::DetachClosed { lease_id }
         } else {
             Operation::Detach { lease_id }

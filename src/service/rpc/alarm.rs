@@ -22,7 +22,6 @@ pub enum Alarm {
     AnswersFull,
     PayloadsFull,
     TokensExhausted,
-    /// Since feature level 7.
     CommitStalled,
 }
 

@@ -13,12 +13,11 @@
 //! here, so that a command gets the same result whichever of them has batched it.
 
 use oarlock_core::command::{Command, Operation};
-use oarlock_core::feature_level::LEVEL_OF_CHECKED_BATCHES;
 use oarlock_core::outcome::{Grant, Outcome};
 use oarlock_core::time::LeaseTime;
 
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
+use crate::rpc::messages::{ResponseBody, RpcResponse};
 use crate::rpc::typed::UNEXPECTED_RESPONSE;
 
 /// Maximum number of commands in a batch that may contain acquires. A command for several locks
@@ -40,14 +39,6 @@ pub fn large_acquire_size(command: &Command) -> Option<usize> {
 
 /// The result of one command of a batch.
 pub type BatchedResult = Result<Outcome, ServiceError>;
-
-/// Whether the leader gives a request the same checks in a batch as on its own.
-///
-/// In a batch, a leader of an earlier release checks neither the feature level that a command needs,
-/// nor that the caller may end the other locks of a named holder.
-pub fn is_checked_in_batch(request: &RpcRequest, supports_level: impl FnOnce(u16) -> bool) -> bool {
-    request.required_feature_level().is_none() || supports_level(LEVEL_OF_CHECKED_BATCHES)
-}
 
 /// Splits the response to a batch of `count` commands. If the batch has failed as a whole, each
 /// command gets the error.

@@ -414,24 +414,6 @@ impl<'a> CommandInfo<'a> {
     }
 }
 
-/// Returns the feature level below which a command fails with `ServiceError::NotUpgraded`, or
-/// `None` if the command uses no feature that is checked in this way.
-pub(crate) fn checked_level(command: &Command) -> Option<u16> {
-    let is_checked = match &command.operation {
-        Operation::Acquire(acquire) => acquire.extras.is_some(),
-        Operation::HandOver(hand_over) => hand_over.holder.is_some(),
-        Operation::Transact(txn) => txn.holder.is_some(),
-        Operation::RenewHolder(_)
-        | Operation::ReleaseHolder(_)
-        | Operation::ForceRelease { target: ForceTarget::Waiter(_), .. }
-        | Operation::Edit(_)
-        | Operation::ReportFailure(_)
-        | Operation::ReleaseKept(_) => true,
-        _ => false,
-    };
-    is_checked.then(|| command.level())
-}
-
 /// Whether a command may acquire a lock, so that a copy which arrives late can block other clients.
 pub(crate) fn acquires_lock(command: &Command) -> bool {
     match &command.operation {

@@ -25,7 +25,7 @@ use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
 
 /// The id in a [`ResponseBody::Conflict`] whose views are linearizable, and for which the leader
-/// keeps no latches. Earlier releases never send it, and treat it like latches that have timed out.
+/// keeps no latches.
 pub const NOT_PARKED: u64 = 0;
 
 /// Time that the leader gets to write the records of one identity.
@@ -71,7 +71,7 @@ pub enum RpcRequest {
     /// Requests a fetch of this issuer's keys, because a JWT has an unknown key id.
     FetchKeys(String),
     /// Reports that the client of a waiting request has closed its connection, just before the
-    /// gateway cancels that request. The id is that of the request's first lease. Since level 8.
+    /// gateway cancels that request. The id is that of the request's first lease.
     ClientClosed(LeaseId),
 }
 
@@ -194,7 +194,7 @@ pub enum Query {
     Holder(HolderId),
     /// The freezes on exactly this name or prefix. Requires the `force` permission.
     FreezesOf(LockName),
-    /// As [`Query::Lock`], with the ids of the waiters. Since level 7.
+    /// As [`Query::Lock`], with the ids of the waiters.
     LockWithWaiterIds {
         name: LockName,
         waiters_max: u32,
@@ -540,7 +540,7 @@ pub enum CredentialError {
     },
     /// The permissions exceed the size limit of a record.
     TooLarge,
-    /// Some member does not support one of the permissions.
+    /// Never sent. It keeps the positions of the later variants.
     NotUpgraded,
     /// The request conflicts with the stored identities, as the message explains.
     Invalid(String),

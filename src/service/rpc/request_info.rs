@@ -1,4 +1,4 @@
-//! Static properties of each RPC: feature level, permission, retry policy, audit name and so on.
+//! Static properties of each RPC: permission, retry policy, audit name and so on.
 //!
 //! The gateway, the leader, the transport and the audit log all need these properties. One
 //! exhaustive match defines them, so a new request does not compile until it is classified here.
@@ -8,34 +8,18 @@
 use std::slice;
 use std::time::Duration;
 
-use oarlock_core::command::{
-    Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS, LEVEL_OF_WAITER_REMOVAL,
-};
-use oarlock_core::feature_level::{LEVEL_OF_CLOSED_CONNECTIONS, LEVEL_OF_EXTENDED_JWTS};
+use oarlock_core::command::Command;
 use oarlock_core::ids::LockName;
 use oarlock_core::timing::REQUEST_DEADLINE;
 
 use crate::identity::auth::credential::{CERTIFICATE, WORKLOAD};
-use crate::identity::auth::identity::level_of;
 use crate::identity::auth::permission::Action;
 use crate::identity::auth::route_actions;
-use crate::rpc::command_info::{CommandInfo, RetryPolicy, checked_level};
+use crate::rpc::command_info::{CommandInfo, RetryPolicy};
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::messages::{
     CredentialRequest, MembershipRequest, Query, RpcRequest, ScheduleRequest, identities_write_time,
 };
-
-/// The feature levels from which nodes can decode a request. Peers of other releases rely on them.
-const FIRST_LEVEL: u16 = 1;
-pub(crate) const LEVEL_OF_BATCHES: u16 = 3;
-const LEVEL_OF_KEYS: u16 = 3;
-const LEVEL_OF_KEY_PAGES: u16 = 4;
-const LEVEL_OF_BACKUP_PERMISSION: u16 = 5;
-const LEVEL_OF_LATCHES: u16 = 5;
-const LEVEL_OF_STATE_HASHES: u16 = 5;
-const LEVEL_OF_ALARMS: u16 = 6;
-const LEVEL_OF_CLIENT_QUERIES: u16 = 6;
-pub(crate) const LEVEL_OF_WORKLOADS: u16 = 7;
 
 /// The properties of one request. Borrows from the request and does not allocate.
 #[derive(Debug, Clone, Copy)]
@@ -50,10 +34,6 @@ pub(crate) struct RequestInfo<'a> {
     action: &'static str,
     /// Whether every such request is audited, apart from its commands.
     is_audited: bool,
-    /// The feature level at which a node can decode the request, apart from its commands.
-    own_level: u16,
-    /// Whether the whole cluster must have reached `own_level`, and not only the receiver.
-    needs_cluster_level: bool,
     /// The time that the request gets for many writes, in addition to its deadline.
     write_time: Duration,
 }
@@ -99,26 +79,24 @@ pub(crate) enum Effect {
 
 impl<'a> RequestInfo<'a> {
     /// Classifies a request: its name in the audit log, the permission that it needs, and its
-    /// effect, which determines whether it may be retried. A `LEVEL_OF_` constant is the feature
-    /// level from which a node can decode the request.
+    /// effect, which determines whether it may be retried.
     #[inline]
     pub(crate) fn of(request: &'a RpcRequest) -> Self {
         use RequiredPermission::{AnyLock, Nothing};
 
         match request {
             RpcRequest::Propose(command) => {
-                Self::proposal(slice::from_ref(command), Effect::Propose, FIRST_LEVEL)
+                Self::proposal(slice::from_ref(command), Effect::Propose)
             }
             RpcRequest::LatchedTxn { command, .. } => {
-                Self::proposal(slice::from_ref(command), Effect::ProposeLatched, LEVEL_OF_LATCHES)
+                Self::proposal(slice::from_ref(command), Effect::ProposeLatched)
             }
-            RpcRequest::ProposeAll(commands) => {
-                Self::proposal(commands, Effect::ProposeBatch, LEVEL_OF_BATCHES)
+            RpcRequest::ProposeAll(commands) => Self::proposal(commands, Effect::ProposeBatch),
+            RpcRequest::Read(query) => {
+                Self::new("read", RequiredPermission::Query(query), Effect::ReadsLeader)
             }
-            RpcRequest::Read(query) => Self::query(query),
             RpcRequest::Alarms => {
                 Self::new("read", AnyLock(route_actions::LIST), Effect::ReadsLeader)
-                    .since(LEVEL_OF_ALARMS)
             }
             // This returns only the leader's log position. But every backup starts with it and
             // exposes the whole state, so the backup is authorized and audited here.
@@ -134,31 +112,21 @@ impl<'a> RequestInfo<'a> {
             RpcRequest::Tokens(change) => Self::credentials(change),
             RpcRequest::Schedules(change) => Self::schedules(change),
 
-            // Nodes send these to each other, without a credential. State hashes, statistics on
-            // clients and a node's usage counters per identity (`MeterReadings`) reveal nothing
-            // about locks. The gateway has already authorized the client's command that asks for
-            // the statistics.
-            RpcRequest::StateHashes => {
-                Self::new("compare", Nothing, Effect::ReadsNode).since(LEVEL_OF_STATE_HASHES)
-            }
-            RpcRequest::ClientQuery(_) => Self::new("ask-of-clients", Nothing, Effect::ReadsNode)
-                .since(LEVEL_OF_CLIENT_QUERIES),
-            RpcRequest::MeterReadings(_) => {
-                Self::new("read", Nothing, Effect::ReadsNode).since(LEVEL_OF_ACCOUNTS)
-            }
+            // Nodes send these to each other, without a credential. State hashes and statistics on
+            // clients reveal nothing about locks. The gateway has already authorized the client's
+            // command that asks for the statistics.
+            RpcRequest::StateHashes => Self::new("compare", Nothing, Effect::ReadsNode),
+            RpcRequest::ClientQuery(_) => Self::new("ask-of-clients", Nothing, Effect::ReadsNode),
 
             // Clocks and keys are needed to authenticate a client. The leader stores the keys that
-            // it has fetched.
-            RpcRequest::WallClock => {
-                Self::new("read", Nothing, Effect::ReadsNode).since(LEVEL_OF_WORKLOADS)
+            // it has fetched. A node's usage counters per identity reveal nothing about locks.
+            RpcRequest::MeterReadings(_) | RpcRequest::WallClock => {
+                Self::new("read", Nothing, Effect::ReadsNode)
             }
-            RpcRequest::FetchKeys(_) => {
-                Self::new("read", Nothing, Effect::IdempotentWrite).since(LEVEL_OF_WORKLOADS)
-            }
+            RpcRequest::FetchKeys(_) => Self::new("read", Nothing, Effect::IdempotentWrite),
 
             // The lease id is proof enough: only the gateway of the waiting request has it.
-            RpcRequest::ClientClosed(_) => Self::new("wait", Nothing, Effect::IdempotentWrite)
-                .since(LEVEL_OF_CLOSED_CONNECTIONS),
+            RpcRequest::ClientClosed(_) => Self::new("wait", Nothing, Effect::IdempotentWrite),
         }
     }
 
@@ -170,8 +138,6 @@ impl<'a> RequestInfo<'a> {
             outlives_client: false,
             action,
             is_audited: false,
-            own_level: FIRST_LEVEL,
-            needs_cluster_level: false,
             write_time: Duration::ZERO,
         }
     }
@@ -185,38 +151,8 @@ impl<'a> RequestInfo<'a> {
         Self { outlives_client: true, ..self }
     }
 
-    /// Sets the feature level that the receiver must support.
-    fn since(self, own_level: u16) -> Self {
-        Self { own_level, ..self }
-    }
-
-    /// Sets the feature level that the whole cluster must have reached.
-    fn since_cluster_level(self, own_level: u16) -> Self {
-        Self { own_level, needs_cluster_level: true, ..self }
-    }
-
-    fn proposal(commands: &'a [Command], effect: Effect, own_level: u16) -> Self {
-        Self { commands, own_level, ..Self::new("nothing", RequiredPermission::Commands, effect) }
-    }
-
-    fn query(query: &'a Query) -> Self {
-        let info = Self::new("read", RequiredPermission::Query(query), Effect::ReadsLeader);
-        match query {
-            Query::Lock { .. }
-            | Query::Locks { .. }
-            | Query::Lease(_)
-            | Query::Session(_)
-            | Query::Fence { .. }
-            | Query::History { .. }
-            | Query::Token(_) => info,
-            Query::Keys(_) => info.since(LEVEL_OF_KEYS),
-            Query::KeyPage { .. } => info.since(LEVEL_OF_KEY_PAGES),
-            Query::Freezes { .. } => info.since_cluster_level(LEVEL_OF_OPTIONS),
-            Query::Holder(_) | Query::FreezesOf(_) => {
-                info.since_cluster_level(LEVEL_OF_NAMED_HOLDERS)
-            }
-            Query::LockWithWaiterIds { .. } => info.since(LEVEL_OF_WAITER_REMOVAL),
-        }
+    fn proposal(commands: &'a [Command], effect: Effect) -> Self {
+        Self { commands, ..Self::new("nothing", RequiredPermission::Commands, effect) }
     }
 
     fn membership(change: &MembershipRequest) -> Self {
@@ -237,34 +173,20 @@ impl<'a> RequestInfo<'a> {
         Self { outlives_client, ..Self::new(action, permission, effect).audited() }
     }
 
-    /// Classifies a change of credentials, identities or issuers. `since` gives the feature level
-    /// that the receiver needs to understand it, and `since_cluster_level` the level that all nodes
-    /// need.
+    /// Classifies a change of credentials, identities or issuers.
     fn credentials(change: &CredentialRequest) -> Self {
         match change {
             // A duplicate of a creation would conflict with the credential that it has created.
-            CredentialRequest::Create { rights, first, .. } => {
+            CredentialRequest::Create { first, .. } => {
                 let mut info = Self::credential_change("create-token", Effect::Write);
                 if *first {
                     info.permission = RequiredPermission::FirstCredential;
                 }
-                if rights.is_empty() {
-                    // The credential inherits its permissions from its identity.
-                    info.since_cluster_level(LEVEL_OF_ACCOUNTS)
-                } else if rights.iter().any(|right| right == "backup") {
-                    // Older releases do not know this permission.
-                    info.since(LEVEL_OF_BACKUP_PERMISSION)
-                } else {
-                    info
-                }
+                info
             }
-            CredentialRequest::CreateForWorkload(_) => {
+            CredentialRequest::CreateForWorkload(_)
+            | CredentialRequest::CreateForExtendedWorkload { .. } => {
                 Self::credential_change("create-token", Effect::Write)
-                    .since_cluster_level(LEVEL_OF_WORKLOADS)
-            }
-            CredentialRequest::CreateForExtendedWorkload { .. } => {
-                Self::credential_change("create-token", Effect::Write)
-                    .since_cluster_level(LEVEL_OF_EXTENDED_JWTS)
             }
             // The id of an access token is random. Any other id is the name of an identity, which
             // may have a new credential by the time that a late request arrives. Such a revocation
@@ -276,23 +198,20 @@ impl<'a> RequestInfo<'a> {
             }
             CredentialRequest::ChangeIdentities(identities) if identities.dry_run => {
                 Self::credential_change("check-identities", Effect::IdempotentWrite)
-                    .since_cluster_level(level_of(&identities.edits))
             }
             CredentialRequest::ChangeIdentities(identities) => {
                 // Each identity can take several writes, so a large change gets a longer deadline.
                 let count = identities.edits.len() + identities.remove.len();
                 let write_time = identities_write_time(count, identities.prune);
                 let info = Self::credential_change("change-identities", Effect::IdempotentWrite);
-                Self { write_time, ..info.since_cluster_level(level_of(&identities.edits)) }
+                Self { write_time, ..info }
             }
             CredentialRequest::PutIssuer(issuer) => {
                 let action = if issuer.dry_run { "check-issuer" } else { "put-issuer" };
                 Self::credential_change(action, Effect::IdempotentWrite)
-                    .since_cluster_level(LEVEL_OF_WORKLOADS)
             }
             CredentialRequest::RemoveIssuer(_) => {
                 Self::credential_change("remove-issuer", Effect::IdempotentWrite)
-                    .since_cluster_level(LEVEL_OF_WORKLOADS)
             }
         }
     }
@@ -301,20 +220,14 @@ impl<'a> RequestInfo<'a> {
         Self::new(action, RequiredPermission::ManageCredentials, effect).audited()
     }
 
-    /// Classifies a change of scheduled freezes, which is always audited. A freeze is an acquire
-    /// with options, so every schedule needs at least `LEVEL_OF_OPTIONS`.
+    /// Classifies a change of scheduled freezes, which is always audited.
     fn schedules(change: &'a ScheduleRequest) -> Self {
         use RequiredPermission::{AnyLock, Freeze};
 
         let info = match change {
-            ScheduleRequest::Create { covers, .. } => {
+            ScheduleRequest::Create { covers, .. }
+            | ScheduleRequest::CreateNamed { covers, .. } => {
                 Self::new("plan-freeze", Freeze(covers), Effect::Write)
-                    .since_cluster_level(LEVEL_OF_OPTIONS)
-            }
-            // This schedule has a holder name, a feature that came later.
-            ScheduleRequest::CreateNamed { covers, .. } => {
-                Self::new("plan-freeze", Freeze(covers), Effect::Write)
-                    .since_cluster_level(LEVEL_OF_NAMED_HOLDERS)
             }
             // The request has only an id. The leader checks the scope after it has loaded the
             // schedule. A removal only ends what that id names, so it may continue after its client
@@ -324,7 +237,6 @@ impl<'a> RequestInfo<'a> {
                 AnyLock(route_actions::REMOVE_SCHEDULE),
                 Effect::IdempotentWrite,
             )
-            .since_cluster_level(LEVEL_OF_OPTIONS)
             .outliving_client(),
         };
         info.audited()
@@ -381,12 +293,6 @@ impl<'a> RequestInfo<'a> {
     pub(crate) fn extra_time(&self) -> Duration {
         self.wait().unwrap_or(self.write_time)
     }
-
-    /// Returns the feature level that the whole cluster must have reached for the request itself,
-    /// apart from its commands.
-    pub(crate) fn own_cluster_level(&self) -> Option<u16> {
-        self.needs_cluster_level.then_some(self.own_level)
-    }
 }
 
 impl RpcRequest {
@@ -400,18 +306,10 @@ impl RpcRequest {
         of_commands.max().unwrap_or_default()
     }
 
-    /// The lowest feature level at which a node can decode this request. A request is sent only to
-    /// nodes that advertise at least this level.
+    /// The highest feature level that a command of this request needs, or 0 if it has none. A
+    /// request is sent only to nodes that advertise at least this level.
     pub fn level(&self) -> u16 {
-        let info = RequestInfo::of(self);
-        info.commands.iter().map(Command::level).fold(info.own_level, u16::max)
-    }
-
-    /// The feature level that the whole cluster must have reached for this request. Below it, the
-    /// client gets `ServiceError::NotUpgraded`. `None` if the request needs no such check.
-    pub fn required_feature_level(&self) -> Option<u16> {
-        let info = RequestInfo::of(self);
-        info.commands.iter().filter_map(checked_level).chain(info.own_cluster_level()).max()
+        RequestInfo::of(self).commands.iter().map(Command::level).max().unwrap_or_default()
     }
 }
 

@@ -103,23 +103,15 @@ pub fn lock(name: LockName, waiters_max: u32) -> TypedQuery<LockView> {
     }
 }
 
-/// As [`lock`], with the ids of the waiters. A leader below feature level 7 cannot decode that
-/// query, so the ids are requested only if `has_ids`, and are otherwise empty.
+/// As [`lock`], with the ids of the waiters.
 pub fn lock_with_waiter_ids(
     name: LockName,
     waiters_max: u32,
-    has_ids: bool,
 ) -> TypedQuery<(LockView, Vec<WaiterId>)> {
-    let query = if has_ids {
-        Query::LockWithWaiterIds { name, waiters_max }
-    } else {
-        Query::Lock { name, waiters_max }
-    };
-    let decoder = decoder!(
-        ResponseBody::LockWithWaiterIds(view, ids) => (*view, ids),
-        ResponseBody::Lock(view) => (view, Vec::new()),
-    );
-    TypedQuery { query, decoder }
+    TypedQuery {
+        query: Query::LockWithWaiterIds { name, waiters_max },
+        decoder: decoder!(ResponseBody::LockWithWaiterIds(view, ids) => (*view, ids)),
+    }
 }
 
 /// Lists one page of the locks under a prefix.

@@ -53,23 +53,3 @@ async fn closed_connection_applies_only_to_its_own_request() {
         assert_eq!(outlasts_short_grace(&node, retry).await, is_long, "{closed_id}");
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn closed_connection_is_neither_sent_nor_proposed_below_its_feature_level() {
-    let pair = follower_of(&[]);
-    pair.leader_node.pin_level(7);
-    pair.follower.local.pin_level(7);
-    pair.follower.local.apply(Operation::Advance.into()).expect("the follower has the level");
-    granted(&pair.local, acquire(101, 0, None)).await;
-    let request = start(&pair.local, waiter(102));
-    settle().await;
-
-    pair.local.report_client_closed(LeaseId(102)).await;
-    assert_eq!(pair.follower.sent().len(), 2);
-
-    let report = RpcRequest::ClientClosed(LeaseId(102));
-    pair.leader.call_of_peer(None, report).await.expect("the request is answered");
-    assert!(outlasts_short_grace(&pair.leader_node, request).await);
-    sleep(Duration::from_millis(GRACE_MS)).await;
-    assert_eq!(queue_length(&pair.leader_node), 0, "the waiter was detached");
-}

@@ -1,7 +1,7 @@
 //! Requests of named holders under lost responses, disconnects and leader changes.
 
 use oarlock_core::command::{
-    Acquire, AcquireExtras, Claim, Claims, LEVEL_OF_OPTIONS, Mutation, Precondition, Txn, TxnOp,
+    Acquire, AcquireExtras, Claim, Claims, Mutation, Precondition, Txn, TxnOp,
 };
 use oarlock_core::ids::HolderName;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder};
@@ -127,12 +127,11 @@ async fn release_by_name_is_not_sent_after_cancellation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holder_requests_are_rejected_below_their_feature_level() {
+async fn holder_commands_are_rejected_below_their_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
-    replicator.level.store(LEVEL_OF_OPTIONS, Ordering::Relaxed);
-    let reads = [Query::Holder(holder()), Query::FreezesOf(name())].map(RpcRequest::Read);
-    for request in [acquire_as(101, KEPT), release_all()].into_iter().chain(reads) {
-        assert!(request.level() > LEVEL_OF_OPTIONS, "an older leader could not read {request:?}");
+    replicator.level.store(5, Ordering::Relaxed);
+    for request in [acquire_as(101, KEPT), release_all()] {
+        assert!(request.level() > 5, "an older leader could not read {request:?}");
         let result = service.call_as(&RequestContext::default(), request).await;
         assert_eq!(result, Err(ServiceError::NotUpgraded));
     }
@@ -162,7 +161,7 @@ async fn narrow_credential_cannot_end_other_locks_of_its_holder_in_batch() {
 #[tokio::test(start_paused = true)]
 async fn batched_command_is_rejected_below_its_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
-    replicator.level.store(LEVEL_OF_OPTIONS, Ordering::Relaxed);
+    replicator.level.store(5, Ordering::Relaxed);
     let RpcRequest::Propose(acquire) = acquire_as(101, KEPT) else { unreachable!() };
     let batch = RpcRequest::ProposeAll(vec![acquire, release(7)]);
     let response = service.call(batch, REQUEST_DEADLINE).await.expect("the request is answered");

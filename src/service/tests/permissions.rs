@@ -1,8 +1,6 @@
 //! Authorization on a follower and its leader. The leader has the final decision, and a node uses
 //! new credentials as soon as it has applied them.
 
-use std::sync::atomic::Ordering;
-
 use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_core::time::LeaseTime;
@@ -79,18 +77,6 @@ async fn leader_reauthorizes_forwarded_request() {
         pair.leader.revoke_credential(&RequestContext::new(admin.clone()), &id).await,
         Ok(Ok(false))
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn backup_permission_is_rejected_below_its_feature_level() {
-    let (replicator, service) = ScriptedLeader::new(vec![]);
-    replicator.level.store(4, Ordering::Relaxed);
-    let (admin, ..) = enable_auth(&service, &["acquire"]).await;
-    let admin = RequestContext::new(admin);
-    let create = || service.create_credential(&admin, new_credential(&["backup"], None), false);
-    assert_eq!(create().await, Ok(Err(CredentialError::NotUpgraded)));
-    replicator.level.store(5, Ordering::Relaxed);
-    assert!(matches!(create().await, Ok(Ok(_))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,7 @@
 //! Cluster-wide quotas on locks, sessions and payloads.
 
-use std::sync::atomic::Ordering;
-
 use oarlock_core::command::{
-    Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_QUOTAS, Mutation, NewTtl, OpenSession, Operation,
-    Precondition, Put, Txn, TxnOp,
+    Account, Command, Mutation, NewTtl, OpenSession, Operation, Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{Payload, SessionId};
 
@@ -14,6 +11,7 @@ use super::*;
 use crate::access::PresentedCredential;
 use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
 use crate::identity::accounts::Resource;
+use crate::identity::accounts::account::digest;
 use crate::identity::auth::credential::Quotas;
 use crate::identity::auth::identity::{IdentityEdit, JwtEdit};
 use crate::identity::auth::permission::Permission;
@@ -236,27 +234,16 @@ async fn abandoned_unapplied_request_is_not_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quotas_are_not_enforced_below_their_feature_level() {
-    let (replicator, service) = ScriptedLeader::new(Vec::new());
-    let one = credential(&service, bounded(Some(1), None)).await;
-    let by =
-        async |request| ReplicationCallbacks::call(&*service, Some(one.clone()), request).await;
-    replicator.level.store(LEVEL_OF_QUOTAS - 1, Ordering::Relaxed);
-    assert!(by(take(1, None)).await.is_ok() && by(take(2, None)).await.is_ok());
-    replicator.level.store(LEVEL_OF_QUOTAS, Ordering::Relaxed);
-    assert!(by(take(3, None)).await.is_ok(), "locks from before do not count");
-    assert!(is_over(&by(take(4, None)).await));
-}
-
-#[tokio::test(start_paused = true)]
 async fn locks_from_below_level_7_still_count_towards_the_quota() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(2), None)).await;
     let by =
         async |request| ReplicationCallbacks::call(&*service, Some(one.clone()), request).await;
-    replicator.level.store(LEVEL_OF_ACCOUNTS - 1, Ordering::Relaxed);
-    assert!(by(take(1, None)).await.is_ok());
-    replicator.level.store(LEVEL_OF_ACCOUNTS, Ordering::Relaxed);
+    // At those levels, the leader charged an account of the token.
+    let RpcRequest::Propose(old_acquire) = take(1, None) else { unreachable!() };
+    let account = Account { id: digest(&one), leases_max: Some(2), sessions_max: None };
+    replicator.propose(old_acquire.charged_to(account)).await.expect("the command is applied");
+
     assert!(by(take(2, None)).await.is_ok());
     let rejected = by(take(3, None)).await;
     assert!(matches!(rejected, Err(ServiceError::OverQuota { limit: 2, .. })), "{rejected:?}");

@@ -50,10 +50,6 @@ const HASH_LEAD_US: u64 = 500_000;
 /// several times their encoded size in memory, so `QUEUED_BYTES_MAX` is not enough.
 const HASH_BATCHES_WAITING_MAX: usize = 128;
 
-/// Releases before 0.5.0 have no hash points. They make a checkpoint at every log index that is a
-/// multiple of this, if the dirty rows fit in one batch, and are compared there.
-const HASH_CHECK_INTERVAL: u64 = 1_024;
-
 /// The channel on which a snapshot request receives its result.
 pub(crate) type SnapshotReply = oneshot::Sender<io::Result<SnapshotFile>>;
 
@@ -242,19 +238,7 @@ impl MachineState {
         if self.is_snapshot_requested() {
             return true;
         }
-
-        // Only a batch that takes all dirty rows is a checkpoint, and yields a hash at this index.
-        let is_hash_index = self
-            .position
-            .last_log_id
-            .is_some_and(|id| id.index.is_multiple_of(HASH_CHECK_INTERVAL));
-        let is_wanted = self.is_flush_requested || (is_hash_index && self.may_fit_in_one_batch());
-        is_wanted && self.has_room(BATCHES_WAITING_MAX)
-    }
-
-    fn may_fit_in_one_batch(&self) -> bool {
-        // A row can be counted twice.
-        self.machine.changed_row_count() / 2 <= self.batch_rows_max
+        self.is_flush_requested && self.has_room(BATCHES_WAITING_MAX)
     }
 
     /// Moves dirty rows into a new batch.

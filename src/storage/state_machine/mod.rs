@@ -121,7 +121,7 @@ fn hash_key(row_version: u8, index: u64) -> u64 {
 }
 
 /// Set in the key of a [`StateHash`] that is a summary. It is sent to peers. No log index is this
-/// high, so releases before 0.5.0 find no hash to compare with a summary.
+/// high.
 pub const SUMMARY_FLAG: u64 = 1 << 55;
 
 /// Lease time between two summaries. Members must agree on it, and on the hashed counters.
@@ -130,8 +130,8 @@ const SUMMARY_PERIOD_US: u64 = 1_000_000;
 /// Number of recent summaries to retain, which covers a minute.
 const SUMMARIES_KEPT: usize = 64;
 
-/// Number of recent state hashes to retain. A node makes up to five checkpoints per second, and one
-/// per 1,024 entries. This covers several hash points, so a slower member can still be compared.
+/// Number of recent state hashes to retain. A node makes up to five checkpoints per second, so
+/// this covers several hash points, and a slower member can still be compared.
 const HASHES_KEPT: usize = 512;
 
 impl SharedMachine {

@@ -3,7 +3,7 @@
 
 Starts three nodes of BINARY on loopback, writes one example of each kind of state that the release
 supports, and saves the data directories, a backup and the API's responses. README.md describes the
-result, and `tests/it/cluster/released_data.rs` checks it.
+result, and the tests in `tests/it/cluster/released` check it.
 """
 
 import argparse

@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Checks that the public API of `oarlock-client` still includes everything that was released.
+"""Checks that the public API of `oarlock-client` still includes that of the latest release.
 
 The script turns rustdoc's JSON into a list of statements that a dependent crate can rely on, such
 as a path, a signature, a trait implementation, or the complete variants of an exhaustive enum. The
-statements of all releases are in `rust-api.txt`. A new statement is a compatible addition. A missing
-statement is a breaking change, and fails the check.
+recorded statements are in `rust-api.txt`. A new statement is a compatible addition. A missing
+statement is a breaking change, and fails the check. If the break is intended, give its upgrade step in
+the changelog, and record the API again.
 
 This does the job of cargo-semver-checks, which CI would have to compile from source in every run.
 It also compares the types in signatures, literally: it rejects a renamed type parameter or a
@@ -247,6 +248,8 @@ def act_as_rustdoc(arguments: list[str], output: Path) -> None:
         return
     index = arguments.index("-o")
     arguments = [*arguments[:index], *arguments[index + 2 :], "-Zunstable-options", "--output-format=json"]
+    # Only the crates of this workspace enable this feature.
+    arguments = ["unused" if it == 'feature="exhaustive"' else it for it in arguments]
     without_features = ["unused" if it.startswith("feature=") else it for it in arguments]
     for name, command in {"all": arguments, "default": without_features}.items():
         environment = os.environ | {"RUSTC_BOOTSTRAP": "1"}
@@ -263,7 +266,7 @@ def read_statements(output: Path, released: set[str]) -> set[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Check oarlock-client in the current directory for breaking changes.")
-    parser.add_argument("--record", action="store_true", help="if the check passes, record the API as released")
+    parser.add_argument("--record", action="store_true", help="replace the recording with the current API")
     should_record = parser.parse_args().record
     script = Path(__file__).resolve()
     recording = script.with_name("rust-api.txt")
@@ -274,16 +277,15 @@ def main() -> int:
         subprocess.run([*CARGO_DOC.split(), "--quiet"], env=os.environ | variables, check=True)
         current = read_statements(Path(output), released)
 
+    if should_record:
+        recording.write_text("".join(f"{line}\n" for line in sorted(current)))
+        return 0
+
     missing = sorted(line for line in released - current if line.removesuffix(" (feature)") not in current)
     for line in missing:
         print(f"removed or changed: {line}")
     print(f"oarlock-client keeps {len(released) - len(missing)} of {len(released)} statements of its released API")
-    if missing or not released:
-        return 1
-
-    if should_record:
-        recording.write_text("".join(f"{line}\n" for line in sorted(current)))
-    return 0
+    return 1 if missing or not released else 0
 
 
 if __name__ == "__main__":

@@ -74,6 +74,5 @@ def running(**settings: str | int) -> Iterator[Cluster]:
     with Cluster(settings) as cluster:
         cluster.start()
         cluster.create_admin_token()
-        if "behaviour_level_max" not in settings:
-            cluster.wait_for_highest_level()
+        cluster.wait_for_highest_level()
         yield cluster

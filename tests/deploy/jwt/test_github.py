@@ -73,7 +73,6 @@ class Verification(Case):
             issuer.jwt(iss="https://other.invalid"): "`iss`",
             issuer.jwt(environment=None): "`environment` is missing",
             issuer.jwt(environment="staging"): '"staging"',
-            issuer.jwt(environment="JWT has expired"): r'"JWT\u0020has\u0020expired"',
             issuer.jwt(exp=None): "`exp` is missing",
             issuer.jwt(-1): "expired",
             issuer.jwt(nbf=time.time() + 3_600): "not valid yet",
@@ -116,7 +115,7 @@ class Verification(Case):
         ]:
             self.assertIn(expected, self.cluster.cli("issuers", "add", "b", "--url", *arguments, check=False).stdout)
         self.assertEqual(self.status(self.github.jwt(), "POST", "/v1/issuers", {"name": "b", "url": url}), 403)
-        unbound = ["tokens", "create", "b", "--issuer", "github", "--audience", "b", "--right", "inspect"]
+        unbound = ["tokens", "create", "b", "--issuer", "github", "--audience", "b", "--permission", "inspect"]
         self.assertIn("at least one claim", self.cluster.cli(*unbound, check=False).stdout)
 
     def test_flood_of_unknown_keys_causes_one_fetch_whose_failure_is_reported(self) -> None:
@@ -432,18 +431,3 @@ class ClusterEvents(Case):
         self.wait_until_jwts_are_judged(restored, 2)
         jwt = self.github.jwt(-3_600)  # Only the extension makes it valid.
         self.assertEqual([restored.request(jwt, "POST", f"/v1/locks/{it}", LEASE, 2)[0] for it in "ab"], [200, 429])
-
-    def test_issuers_need_all_members_at_level_7(self) -> None:
-        issuer = self.enterContext(Issuer())
-        cluster = self.enterContext(lab.running(behaviour_level_max=6))
-        body = {"name": "github", "url": issuer.url, "keys": {"keys": [issuer.key.entry]}}
-        for node in cluster.nodes:
-            for gateway in cluster.nodes:
-                response = gateway.request("POST", "/v1/issuers", body)
-                self.assertEqual(response[0], 503, json.dumps(response[1]))
-            node.kill()
-            del node.settings["behaviour_level_max"]
-            cluster.heal()
-        cluster.wait_for_highest_level()
-        issuer.add_to(cluster)
-        self.assertEqual(cluster.request(issuer.jwt(), "GET", "/v1/whoami")[1]["name"], "shop")

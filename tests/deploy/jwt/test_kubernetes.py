@@ -184,7 +184,7 @@ class ApiServer(unittest.TestCase):
         # Each issuer has a credential and an audience with its name.
         for name in ["fetched", "supplied"]:
             self.cluster.cli(
-                *f"tokens create {name} --issuer {name} --audience {name} --right acquire {claims}".split()
+                *f"tokens create {name} --issuer {name} --audience {name} --permission acquire {claims}".split()
             )
             self.assertEqual(self.acquire(self.jwt(name, "other"), name)[0], 401)
             jwt = self.jwt(name)

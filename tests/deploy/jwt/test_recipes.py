@@ -252,7 +252,7 @@ class OpenCredentials(Case):
 
     def test_command_that_opens_a_credential_warns(self) -> None:
         [create] = manual.commands(
-            "oarlock tokens create shop --issuer ci --audience a --claim sub=repo:* --right acquire"
+            "oarlock tokens create shop --issuer ci --audience a --claim sub=repo:* --permission acquire"
         )
         add = ["issuers", "add", "ci", "--keys", self.keys, "--url"]
         self.cluster.cli(*add, "https://github.example/_services/token")

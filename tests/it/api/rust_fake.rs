@@ -4,7 +4,7 @@
 
 use oarlock_client::testing::TestCluster;
 use oarlock_client::wire::{AcquireManyRequest, AcquireRequest, WithTerms};
-use oarlock_client::{ClientError, blocking};
+use oarlock_client::{ClientError, ListOptions, blocking};
 use oarlock_core::limits::{
     GRACE_MS_MAX, LOCK_DELAY_MS_MAX, LOCKS_PER_ACQUIRE_MAX, LONG_WAIT_MS_MAX, METADATA_BYTES_MAX,
     NAME_BYTES_MAX, OWNER_BYTES_MAX, PERIOD_MS_MAX, PERMITS_MAX, REASON_BYTES_MAX, TTL_MS_MAX,
@@ -136,7 +136,7 @@ fn fake_rejects_same_multi_lock_acquires_as_node() {
         let request: WithTerms<AcquireManyRequest> =
             serde_json::from_str(&body).expect("the JSON parses");
         let result = blocking::wait(fake.acquire_locks(request, |_| {}));
-        assert_eq!(of_fake(result.map_err(ClientError::from)), expected, "{body}");
+        assert_eq!(of_fake(result), expected, "{body}");
     }
 }
 
@@ -167,11 +167,15 @@ fn fake_rejects_same_force_releases_and_reads_as_node() {
         let name = "n".repeat(bytes);
         let inspected = blocking::wait(fake.inspect(&name, false));
         compare("GET", format!("/v1/locks/{name}"), of_fake(inspected), is_valid);
-        let listed = blocking::wait(fake.list(&name, 1, None));
+        let listed = blocking::wait(
+            fake.list(&name, ListOptions { limit: Some(1), ..ListOptions::default() }),
+        );
         compare("GET", format!("/v1/locks?prefix={name}"), of_fake(listed), is_valid);
     }
     for (limit, is_valid) in [(0, false), (1, true), (1_000, true), (1_001, false)] {
-        let listed = blocking::wait(fake.list("", limit, None));
+        let listed = blocking::wait(
+            fake.list("", ListOptions { limit: Some(limit), ..ListOptions::default() }),
+        );
         compare("GET", format!("/v1/locks?limit={limit}"), of_fake(listed), is_valid);
     }
 }

@@ -66,7 +66,10 @@ fn job_sets_build_link_and_reason_unless_overridden() {
     assert_eq!(lock["newest_build"], 41);
     assert_eq!(lock["holders"][0]["owner"], LINK);
     assert_eq!(lock["holders"][0]["metadata"]["build"], "41");
-    assert_eq!(lock["holders"][0]["metadata"]["pipeline"], "acme/shop main");
+    assert_eq!(
+        lock["holders"][0]["metadata"]["pipeline"],
+        "acme/shop main CI_SERVER_HOST=gitlab.example"
+    );
     assert_eq!(lock["holders"][0]["metadata"]["reason"], "Fix the cart");
     assert_eq!(lock["holders"][0]["metadata"]["job"], Value::Null, "the link stands once");
     assert_eq!(
@@ -156,36 +159,6 @@ fn builds_are_ordered_under_a_reservation() {
 }
 
 #[test]
-fn pipeline_is_inferred_from_the_history_below_level_8() {
-    for level in [6, 7] {
-        let cluster = Cluster::single_with(&format!("behaviour_level_max = {level}"));
-        check_build_order(&cluster);
-        succeeds(&cluster, "run ci/order/web --build 9000 -- true");
-        let unknown_origin = deploy(&cluster, "main", 502, "ci/order/web");
-        assert_eq!(unknown_origin, (80, false), "a number of unknown origin skips nothing");
-        if level == 7 {
-            check_pipelines_under_reservation(&cluster);
-        }
-    }
-}
-
-#[test]
-fn order_of_release_0_3_0_continues_below_level_8() {
-    let cluster = Cluster::single_with("behaviour_level_max = 7");
-    // This is the request that `--ci` of 0.3.0 sends for build 10.
-    let mut old_job = plain_command(&cluster, "run web --build 10 --metadata build=10 --metadata");
-    old_job.args(["pipeline=acme/shop main", "--", "true"]);
-    let (code, text) = code_and_output(old_job.output());
-    assert_eq!(code, 0, "{text}");
-
-    assert_eq!(deploy(&cluster, "main", 9, "web"), (0, false));
-    let (code, text) = code_and_output(job(&cluster, "main", 9, "why web --ci").output());
-    assert_eq!(code, 1, "{text}");
-    assert_eq!(deploy(&cluster, "main", 11, "web"), (0, true));
-    assert_eq!(inspected(&cluster, "web")["newest_build"], 11, "the job has sent its number");
-}
-
-#[test]
 fn pipelines_with_equal_names_on_two_servers_do_not_skip_each_other() {
     let cluster = Cluster::shared();
     for (number, server) in [(500, "one.example"), (3, "two.example")] {
@@ -224,7 +197,7 @@ fn builds_are_ordered_without_the_inspect_permission() {
         created["access_token"].as_str().expect("`access_token` is a string").to_owned()
     };
     let admin = secret(succeeds(&cluster, "tokens init -o json"));
-    let mut create = plain_command(&cluster, "tokens create ci --right acquire -o json");
+    let mut create = plain_command(&cluster, "tokens create ci --permission acquire -o json");
     let created = create.env("OARLOCK_ACCESS_TOKEN", admin).output().expect("the command starts");
     let token = secret(String::from_utf8(created.stdout).expect("the text is UTF-8"));
 

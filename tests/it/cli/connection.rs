@@ -272,7 +272,7 @@ fn rate_limit_changes_no_result_of_a_run() {
         created["access_token"].as_str().expect("`access_token` is a string").to_owned()
     };
     let admin = create_token("", "init");
-    let team = create_token(&admin, "create team --right acquire --requests-per-second 2");
+    let team = create_token(&admin, "create team --permission acquire --requests-per-second 2");
     shell.run_expecting(0, &format!("{} acquire held --ttl 10m", oarlock(&admin)));
 
     let jobs = [

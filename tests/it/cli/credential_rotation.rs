@@ -24,7 +24,7 @@ fn run_as_admin(cluster: &Cluster, arguments: &[&str]) -> Option<Value> {
 
 /// Creates an access token, writes it to the jobs' token file, and returns its id.
 fn rotate_token(cluster: &Cluster, name: &str) -> String {
-    let made = run_as_admin(cluster, &["tokens", "create", name, "--right", "acquire"])
+    let made = run_as_admin(cluster, &["tokens", "create", name, "--permission", "acquire"])
         .expect("the token is created");
     let text = |field: &str| made[field].as_str().expect("the value is a string").to_owned();
     fs::write(cluster.dir.path().join("job"), text("access_token")).expect("the file is written");

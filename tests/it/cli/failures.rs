@@ -142,16 +142,13 @@ fn printed_command_releases_kept_lock_despite_inherited_holder_name() {
 fn kept_lock_with_full_metadata_is_not_skipped() {
     let shell = Shell::new();
     let metadata = format!("--metadata p={}", "x".repeat(4_070));
-    for settings in ["", "behaviour_level_max = 7"] {
-        let cluster = Cluster::single_with(settings);
-        let run = format!("OARLOCK_ENDPOINTS={} oarlock run db", cluster.api(1));
+    let run = "oarlock run full-metadata";
 
-        let printed =
-            shell.run_expecting(1, &format!("{run} {metadata} --on-failure keep -- false"));
-        assert_contains(&printed, "db stays locked");
-        let printed = shell.run_expecting(75, &format!("{run} --if-held skip -- true"));
-        assert_contains(&printed, "with the identity of that job");
-    }
+    let printed = shell.run_expecting(1, &format!("{run} {metadata} --on-failure keep -- false"));
+    assert_contains(&printed, "full-metadata stays locked");
+    let printed = shell.run_expecting(75, &format!("{run} --if-held skip -- true"));
+    assert_contains(&printed, "with the identity of that job");
+    shell.run_expecting(0, "oarlock release full-metadata");
 }
 
 #[test]
@@ -243,78 +240,6 @@ fn lock_is_kept_at_session_quota() {
     let script = "oarlock acquire other --as other; oarlock run db --on-failure keep -- false";
     assert_contains(&shell.run_expecting(1, &format!("{shop} {script}")), "db stays locked");
     shell.run_expecting(0, &format!("{shop} oarlock release db"));
-}
-
-#[test]
-fn lock_is_kept_without_holder_at_session_quota_of_level_7() {
-    let shell = Shell::new();
-    let cluster = Cluster::single_with("behaviour_level_max = 7");
-    let shop = log_in(&shell, &cluster, "sessions = 1");
-    let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{shop} {script}"));
-
-    run_expecting(1, "oarlock run named --on-failure keep -- false");
-    assert_contains(&run_expecting(2, "oarlock release named"), "named --as failed-");
-
-    // The holder of the first lock has used up the quota.
-    let printed = run_expecting(1, "oarlock run db --on-failure keep -- false");
-    let (_, release) = printed.split_once("release it: ").expect("the lock is kept");
-    assert!(!release.contains("--as"), "{printed}");
-    assert_eq!(run_expecting(0, release), "db is released\n");
-}
-
-#[test]
-fn last_of_parallel_jobs_keeps_lock_at_level_7() {
-    let shell = Shell::new();
-    let cluster = Cluster::single_with("behaviour_level_max = 7");
-    let old = format!("export OARLOCK_ENDPOINTS={};", cluster.api(1));
-    let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{old} {script}"));
-    let keep = "oarlock run db --as pipeline --on-failure keep";
-
-    run_expecting(0, "oarlock acquire db --as pipeline");
-    let last = format!("{old} exec {keep} --ttl 6s -- sh -c '\"$@\"; false' sh {UNTIL_GO}");
-    let last = shell.command(&last).spawn().expect("the command starts");
-    shell.wait_for_file("began");
-    assert_contains(&run_expecting(1, &format!("{keep} --ttl 1h -- false")), "cannot keep db");
-
-    run_expecting(0, "touch go");
-    assert_contains(&wait_expecting(1, last), "db stays locked");
-}
-
-#[test]
-fn keep_at_level_7_outlasts_lease_of_stopped_job() {
-    let shell = Shell::new();
-    let cluster = Cluster::single_with("behaviour_level_max = 7");
-    let old = format!("export OARLOCK_ENDPOINTS={};", cluster.api(1));
-    let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{old} {script}"));
-
-    run_expecting(0, "oarlock acquire db --as pipeline");
-    run_expecting(137, "oarlock run db --as pipeline --ttl 6s -- sh -c 'exit 137'");
-    let printed = run_expecting(1, "oarlock run db --as pipeline --on-failure keep -- false");
-    assert_contains(&printed, "db stays locked");
-}
-
-#[test]
-fn fallback_at_level_7_protects_only_locks_that_need_it() {
-    let shell = Shell::new();
-    let cluster = Cluster::single_with("behaviour_level_max = 7");
-    let old = format!("export OARLOCK_ENDPOINTS={};", cluster.api(1));
-    let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{old} {script}"));
-
-    run_expecting(0, "oarlock acquire kept --as pipeline --max-hold 1h");
-    run_expecting(1, "oarlock run kept --as pipeline --on-failure keep -- false");
-    run_expecting(0, "oarlock release --as pipeline");
-    assert_contains(&run_expecting(0, "oarlock inspect kept"), "no expiry");
-
-    run_expecting(0, "oarlock acquire joined --as pipeline --lock-delay 10m");
-    for arguments in ["own --lock-delay 10m", "joined --as pipeline"] {
-        let printed = run_expecting(137, &format!("oarlock run {arguments} -- sh -c 'exit 137'"));
-        assert_contains(&printed, "is not released, so that any lock-delay applies");
-    }
-    run_expecting(1, "oarlock why own");
-
-    run_expecting(1, "oarlock run free --lock-delay 10m -- false");
-    run_expecting(137, "oarlock run free --as pipeline -- sh -c 'exit 137'");
-    run_expecting(0, "oarlock why free");
 }
 
 #[test]

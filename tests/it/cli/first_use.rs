@@ -37,7 +37,7 @@ fn create_token(cluster: &Cluster, admin: &str, arguments: &str) -> String {
 fn members_list_checks_quorum_without_inspect_permission() {
     let mut cluster = Cluster::start();
     let admin = create_token(&cluster, "", "init");
-    let operator = create_token(&cluster, &admin, "create operator --right admin");
+    let operator = create_token(&cluster, &admin, "create operator --permission admin");
     eventually("the list has a leader and no warning", || {
         let list = output_of(oarlock(&cluster, &operator, "members list"));
         (list.contains(" leader ") && list.lines().count() == 4).then_some(())
@@ -80,7 +80,7 @@ fn ready_reports_inaccessible_configuration_instead_of_using_defaults() {
 fn token_file_that_overrides_another_token_causes_warning() {
     let cluster = Cluster::single();
     let admin = create_token(&cluster, "", "init");
-    let team = create_token(&cluster, &admin, "create team --right acquire:team/");
+    let team = create_token(&cluster, &admin, "create team --permission acquire:team/");
     fs::write(cluster.dir.path().join("admin.txt"), &admin).expect("the file is written");
     let with_file = |token: &str, arguments: &str| {
         let mut command = oarlock(&cluster, token, arguments);

@@ -154,12 +154,10 @@ async fn inspect_shows_freeze_of_held_lock() {
 }
 
 #[tokio::test]
-async fn wait_progress_uses_freezes_field_or_full_message() {
-    let without_field = json!({ "lock": "prod/web", "position": 1, "why": why() });
-    let mut with_field = without_field.clone();
-    with_field["freezes"] = freezes();
-    let (earlier, present) =
-        tokio::join!(progress_line(&without_field), progress_line(&with_field));
-    assert!(earlier.ends_with(&format!("position 1; {MESSAGE}")), "{earlier}");
-    assert!(present.ends_with(&format!("position 1; frozen: {FREEZE}; held by ben")), "{present}");
+async fn wait_progress_uses_holders_and_freezes() {
+    let place = |freezes: Value| json!({ "lock": "prod/web", "lease_id": "0a", "position": 1, "why": why(), "freezes": freezes });
+    let (held, frozen) = (place(json!([])), place(freezes()));
+    let (held, frozen) = tokio::join!(progress_line(&held), progress_line(&frozen));
+    assert!(held.ends_with("position 1; held by ben"), "{held}");
+    assert!(frozen.ends_with(&format!("position 1; frozen: {FREEZE}; held by ben")), "{frozen}");
 }

@@ -56,7 +56,8 @@ fn freeze_apply_checks_permissions_and_limits_before_first_change() {
         created["access_token"].as_str().map(str::to_owned)
     };
     let admin = eventually("the first token", || token("", "init"));
-    let team = token(&admin, "create shop --right acquire:shop/ --locks 2").expect("a new token");
+    let team =
+        token(&admin, "create shop --permission acquire:shop/ --locks 2").expect("a new token");
     let write = |names: &[&str]| {
         let entry = |name| format!("[freeze.'{name}']\nname = '{name}'\nuntil_lifted = true\n");
         let text = "as = 'shop'\n".to_owned() + &names.iter().map(entry).collect::<String>();

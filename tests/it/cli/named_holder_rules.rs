@@ -384,7 +384,8 @@ fn same_name_of_other_identity_is_explained() {
         output.status.success().then(|| serde_json::from_slice(&output.stdout).expect("valid JSON"))
     };
     let admin: Value = eventually("the first token", || token(&Value::Null, "init"));
-    let team = token(&admin, "create team --right acquire --right inspect").expect("a new token");
+    let team = token(&admin, "create team --permission acquire --permission inspect")
+        .expect("a new token");
     assert_granted_briefly(&by(&admin, "acquire env --as run --ttl 100ms"));
     assert!(
         !output_expecting(0, by(&team, "run env --as run --wait 1m -- true")).contains("had lost")
@@ -408,27 +409,4 @@ fn run_accepts_enclosing_leases_separated_by_spaces() {
     let lease_ids = format!("{} {} ", "1".repeat(32), "2".repeat(32));
     let variables = format!("OARLOCK_AS=spaced OARLOCK_ENCLOSING_LEASES='{lease_ids}'");
     Shell::new().run_expecting(0, &format!("{variables} oarlock run spaced/web -- true"));
-}
-
-#[test]
-fn commands_fall_back_on_cluster_at_level_6() {
-    let shell = Shell::new();
-    let cluster = Cluster::single_with("behaviour_level_max = 6");
-    let old = format!("export OARLOCK_ENDPOINTS={} OARLOCK_AS=pipeline;", cluster.api(1));
-    let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{old} {script}"));
-    assert_contains(&run_expecting(0, "oarlock acquire env --wait 2h"), "for 15 min");
-    run_expecting(0, "oarlock acquire cache --ttl 1h; oarlock renew --ttl 2h; oarlock why env");
-    run_expecting(0, "oarlock run env --wait 2h -- oarlock acquire env");
-    run_expecting(0, "oarlock run other -- oarlock run other -- true");
-    run_expecting(
-        75,
-        "oarlock run other -- env -u OARLOCK_ENCLOSING_LEASES oarlock run other -- true",
-    );
-    assert_contains(&run_expecting(2, "oarlock lock stage --for 1h"), "with a TTL");
-    run_expecting(0, "oarlock lock stage --for 1h --as anna; oarlock unlock stage --as anna");
-    let lease = "$(OARLOCK_AS= oarlock acquire given | sed -n 's/^  lease  //p')";
-    assert_contains(&run_expecting(0, &format!("oarlock hand-over {lease}")), "pipeline's for 2 h");
-    assert_contains(&run_expecting(0, "oarlock release"), "env is released");
-    assert_eq!(run_expecting(0, "oarlock run tick --once-per 1h -- echo worked"), "worked\n");
-    assert_contains(&run_expecting(0, "oarlock run tick --once-per 1h -- false"), "did not run");
 }

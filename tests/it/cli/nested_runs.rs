@@ -25,23 +25,20 @@ fn wait_for_text(shell: &Shell, file: &str, text: &str) {
 #[test]
 fn command_that_its_parent_blocks_fails_at_once() {
     let shell = Shell::new();
-    let level_7 = Cluster::single_with("behaviour_level_max = 7");
-    for endpoint in [shell.cluster.api(1), level_7.api(1)] {
-        let outer = format!("{} OARLOCK_ENDPOINTS={endpoint} oarlock run nested/a --", build(5));
-        for (code, inner) in [
-            (75, "oarlock run nested/a --if-held skip -- true"),
-            (75, "oarlock run nested/a --ci -- true"),
-            (75, "oarlock run nested/a --once-per 1h -- true"),
-            (75, "oarlock run nested/b nested/a --wait 1m -- true"),
-            (75, "oarlock run nested/b -- sh -c 'oarlock run nested/a --wait 1m -- true; exit $?'"),
-            (75, "oarlock run nested/a --as other --wait 1m -- true"),
-            (1, "oarlock acquire nested/a --wait 1m"),
-            (1, "oarlock lock nested/a --for 1h --wait 1m"),
-        ] {
-            let text = shell.run_expecting(code, &format!("{outer} {inner}"));
-            assert!(text.contains(ENCLOSED) && text.ends_with("--as HOLDER\n"), "{inner}: {text}");
-            assert!(!text.contains("waiting"), "{inner}: {text}");
-        }
+    let outer = format!("{} oarlock run nested/a --", build(5));
+    for (code, inner) in [
+        (75, "oarlock run nested/a --if-held skip -- true"),
+        (75, "oarlock run nested/a --ci -- true"),
+        (75, "oarlock run nested/a --once-per 1h -- true"),
+        (75, "oarlock run nested/b nested/a --wait 1m -- true"),
+        (75, "oarlock run nested/b -- sh -c 'oarlock run nested/a --wait 1m -- true; exit $?'"),
+        (75, "oarlock run nested/a --as other --wait 1m -- true"),
+        (1, "oarlock acquire nested/a --wait 1m"),
+        (1, "oarlock lock nested/a --for 1h --wait 1m"),
+    ] {
+        let text = shell.run_expecting(code, &format!("{outer} {inner}"));
+        assert!(text.contains(ENCLOSED) && text.ends_with("--as HOLDER\n"), "{inner}: {text}");
+        assert!(!text.contains("waiting"), "{inner}: {text}");
     }
 }
 

@@ -316,7 +316,7 @@ fn notify_needs_permissions_only_for_its_prefix() {
     let admin = path("admin");
     let start = |name: &str, rights: &[&str]| {
         let mut create = vec!["create", name, "--token-file", &admin];
-        create.extend(rights.iter().flat_map(|right| ["--right", *right]));
+        create.extend(rights.iter().flat_map(|right| ["--permission", *right]));
         save_token(name, &create);
         Instance::start(&cluster, &webhook, name, &["--token-file", &path(name)])
     };

@@ -385,7 +385,7 @@ fn run_all_teams(seed: u64, rounds: u64) {
     thread::scope(|scope| {
         for team in 0..TEAMS {
             let create = format!(
-                "create team-{team} --right acquire --right inspect --right force \
+                "create team-{team} --permission acquire --permission inspect --permission force \
                  --requests-per-second 10 --locks 8 --sessions {SESSIONS_MAX}"
             );
             let env = create_token(shell, &admin, &create);

@@ -126,7 +126,7 @@ fn large_access_file_is_checked_as_a_whole() {
 #[test]
 fn freeze_file_with_more_entries_than_rate_quota_is_applied() {
     let operator = Operator::new();
-    operator.save_token("shop", "tokens create shop --right acquire --requests-per-second 5");
+    operator.save_token("shop", "tokens create shop --permission acquire --requests-per-second 5");
     let mut file = "as = 'shop'\nzone = 'UTC'\n".to_owned();
     for entry in 0..12 {
         let _ = writeln!(file, "[freeze.f{entry}]\nname = 'a/'\nevery = 'daily 03:00 to 03:01'");
@@ -139,7 +139,7 @@ fn freeze_file_with_more_entries_than_rate_quota_is_applied() {
 #[test]
 fn edited_quota_applies_to_existing_token_and_usage_names_its_identity() {
     let operator = Operator::new();
-    operator.save_token("shop", "tokens create shop --right acquire:shop/");
+    operator.save_token("shop", "tokens create shop --permission acquire:shop/");
     operator.run(0, "shop", "acquire shop/a --ttl 1h");
     assert_contains(&operator.run(0, "admin", "tokens edit shop --locks 1"), "locks: none -> 1");
     operator.run(1, "shop", "acquire shop/b --timeout 300ms");
@@ -157,11 +157,11 @@ fn edited_quota_applies_to_existing_token_and_usage_names_its_identity() {
 #[test]
 fn revoke_by_name_revokes_all_tokens_of_other_identity() {
     let operator = Operator::new();
-    let created = operator.run(0, "admin", "tokens create cert-manager --right acquire:");
+    let created = operator.run(0, "admin", "tokens create cert-manager --permission acquire:");
     assert_contains(&created, "Permissions: acquire (all locks)");
     assert_contains(&created, "warning: `acquire:` has an empty prefix");
-    operator.run(0, "admin", "tokens create cert-manager --right inspect");
-    operator.run(0, "admin", "tokens create admin --right admin");
+    operator.run(0, "admin", "tokens create cert-manager --permission inspect");
+    operator.run(0, "admin", "tokens create admin --permission admin");
     assert_eq!(operator.run(0, "admin", "tokens revoke cert-manager").lines().count(), 2);
     assert_contains(&operator.run(2, "admin", "tokens revoke cert-manager"), "this ID or name");
     assert_contains(&operator.run(2, "admin", "tokens revoke admin"), "your own identity");
@@ -176,8 +176,11 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
         assert_eq!(stored.expect("the request is answered").status, 200);
     }
     operator.save_token("admin", "tokens init");
-    operator.save_token("shop", "tokens create shop --right acquire:shop/");
-    operator.save_token("ci", "tokens create ci --right acquire:shop/ --right acquire:shopping/");
+    operator.save_token("shop", "tokens create shop --permission acquire:shop/");
+    operator.save_token(
+        "ci",
+        "tokens create ci --permission acquire:shop/ --permission acquire:shopping/",
+    );
     operator.run(0, "ci", "acquire shopping/a --ttl 1h");
     operator.run(0, "ci", "run shop/done --min-hold 1h -- true");
     let lease = operator.json("shop", "acquire shop/a --forever")["lease_id"].take();
@@ -229,8 +232,8 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
 #[test]
 fn offboard_leaves_locks_of_running_jobs_in_their_lock_delay() {
     let operator = Operator::new();
-    operator.save_token("shop", "tokens create shop --right acquire:shop/");
-    operator.save_token("release", "tokens create release --right acquire");
+    operator.save_token("shop", "tokens create shop --permission acquire:shop/");
+    operator.save_token("release", "tokens create release --permission acquire");
     operator.run(0, "shop", "acquire shop/own --ttl 1h");
     operator.run(0, "release", "acquire shop/foreign shop/lost --ttl 1h");
     operator.run(0, "admin", "force-release shop/lost --all --reason died");
@@ -254,7 +257,8 @@ fn offboard_leaves_locks_of_running_jobs_in_their_lock_delay() {
 #[test]
 fn offboard_leaves_freeze_of_running_command() {
     let operator = Operator::new();
-    operator.save_token("release", "tokens create release --right acquire --right inspect");
+    operator
+        .save_token("release", "tokens create release --permission acquire --permission inspect");
     operator.run(0, "release", "freeze shop/env/ --for 1h --reason x");
     operator.run(0, "release", "freeze shop/old/ --for 1h --reason x");
 
@@ -280,7 +284,8 @@ fn offboard_leaves_freeze_of_running_command() {
 fn terraform_at_quota_keeps_its_state_and_stops_before_the_next_change() {
     require(&[TERRAFORM]);
     let operator = Operator::new();
-    let created = operator.json("admin", "tokens create shop --right acquire:terraform --locks 1");
+    let created =
+        operator.json("admin", "tokens create shop --permission acquire:terraform --locks 1");
     let token = created["access_token"].as_str().expect("`access_token` is a string");
     let project = configuration(&operator.0, 1, "shop/net");
     let run = |code, arguments: &[&str]| {

@@ -8,7 +8,7 @@ use oarlock_client::{Client, Options, blocking, tick_of_now};
 use serde_json::json;
 
 use crate::cli::named_holders::{Shell, UNTIL_GO, assert_contains, wait_expecting};
-use crate::support::cluster::{Cluster, with_growing_time};
+use crate::support::cluster::with_growing_time;
 
 const HOUR: Duration = Duration::from_hours(1);
 /// Starts that are less than 10 % of a period apart always belong to one tick, even at midnight.
@@ -84,18 +84,6 @@ fn only_the_first_lock_names_a_scheduled_job() {
 
     assert_eq!(shell.run_expecting(0, &format!("{} echo ran", job("report"))), "ran\n");
     assert_contains(&shell.run_expecting(0, &format!("{} false", job("report"))), "did not run");
-}
-
-#[test]
-fn tick_of_another_job_is_no_skip_below_level_8() {
-    let shell = Shell::new();
-    let level_7 = Cluster::single_with("behaviour_level_max = 7");
-    let job = |name: &str| {
-        let endpoint = level_7.api(1);
-        format!("OARLOCK_ENDPOINTS={endpoint} oarlock run ticks/{name} ticks/db {DAILY} -- true")
-    };
-    shell.run_expecting(0, &job("report"));
-    shell.run_expecting(75, &job("backup"));
 }
 
 #[test]

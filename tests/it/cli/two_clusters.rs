@@ -63,12 +63,12 @@ fn expect_one_cluster(variables: &[(&str, &str)], cluster_id: &str) {
 #[derive(Clone)]
 struct Backend {
     address: String,
-    /// Whether to hide the header with the cluster ID, which releases up to 0.5.0 do not send.
-    is_older: bool,
+    /// Whether the load balancer drops the response header with the cluster ID.
+    drops_header: bool,
 }
 
-fn backend(cluster: &Cluster, is_older: bool) -> Backend {
-    Backend { address: cluster.api(1).to_owned(), is_older }
+fn backend(cluster: &Cluster, drops_header: bool) -> Backend {
+    Backend { address: cluster.api(1).to_owned(), drops_header }
 }
 
 /// Passes the connections at `address` to the backends in turn. Returns the bound address.
@@ -95,7 +95,7 @@ fn relay(mut client: TcpStream, backend: &Backend) -> io::Result<()> {
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = read_some(&mut node, &mut buffer) {
         let bytes = &mut buffer[..length];
-        if backend.is_older
+        if backend.drops_header
             && let Some(start) = bytes.windows(header.len()).position(|name| name == header)
         {
             bytes[start] = b'x';
@@ -113,8 +113,8 @@ fn second_cluster_among_endpoints_or_behind_load_balancer_fails_status_and_docto
     let mut backends = vec![backend(&production, false); 3];
     backends.push(backend(&staging, false));
     let balanced = balance("127.0.0.1:0", backends);
-    let older = balance("127.0.0.1:0", vec![backend(&staging, true)]);
-    for endpoints in [&listed, &balanced, &format!("{},{older}", production.api(1))] {
+    let filtered = balance("127.0.0.1:0", vec![backend(&staging, true)]);
+    for endpoints in [&listed, &balanced, &format!("{},{filtered}", production.api(1))] {
         expect_mixup(|| oarlock(&[("OARLOCK_ENDPOINTS", endpoints)]), &ids);
     }
 
@@ -169,7 +169,7 @@ fn status_and_doctor_fail_only_if_nodes_reject_the_named_cluster() {
 }
 
 #[test]
-fn older_and_current_nodes_of_one_cluster_pass_status_and_doctor() {
+fn gateway_that_drops_cluster_header_passes_status_and_doctor() {
     let cluster = Cluster::single();
     let balanced = balance("127.0.0.1:0", vec![backend(&cluster, true), backend(&cluster, false)]);
     let endpoints = format!("{balanced},{}", cluster.api(1));

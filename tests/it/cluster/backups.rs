@@ -188,8 +188,8 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     let admin = printed(oarlock(&["tokens", "init", "--endpoint", old.api(2)]));
-    let ci = printed(run(&old, &admin, "tokens create ci --right acquire:ci/ --locks 2"));
-    let job = printed(run(&old, &admin, "tokens create job --right acquire --ttl 1h"));
+    let ci = printed(run(&old, &admin, "tokens create ci --permission acquire:ci/ --locks 2"));
+    let job = printed(run(&old, &admin, "tokens create job --permission acquire --ttl 1h"));
     printed(run(&old, &ci, "acquire ci/1 --ttl 1h"));
     let backup = old.dir.path().join("locks.backup");
     printed(run(&old, &admin, &format!("backup {}", path(&backup))));

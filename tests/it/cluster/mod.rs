@@ -12,7 +12,7 @@ mod known_defects;
 mod members;
 mod name_churn;
 mod quorum_loss;
-mod released_data;
+mod released;
 mod replaced_disk;
 mod restarts;
 mod running_source;

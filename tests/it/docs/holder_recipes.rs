@@ -155,7 +155,8 @@ fn freeze_apply_ignores_same_name_of_other_identity() {
         output.status.success().then(parse)
     };
     let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
-    let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");
+    let team = by(&admin, "tokens create team --permission acquire --permission inspect")
+        .expect("a token");
     fs::write(&path, read("docs/recipes/jobs/freezes.toml")).expect("the file is written");
     eventually("the file is applied", || by(&team, "freeze --apply freezes.toml"));
     fs::write(&path, "as = 'shop'").expect("the file is written");

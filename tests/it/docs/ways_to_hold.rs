@@ -204,7 +204,7 @@ fn check_pipeline_excludes_other_identity(way: &Way) {
     let job_variables = |identity: &str| {
         let create = format!(
             "{endpoint} OARLOCK_ACCESS_TOKEN='{admin_token}' \
-             oarlock tokens create {identity} --right acquire --right inspect"
+             oarlock tokens create {identity} --permission acquire --permission inspect"
         );
         let token = string_field(shell, &create, "access_token");
         format!("{endpoint} OARLOCK_ACCESS_TOKEN='{token}' OARLOCK_AS=run-17")

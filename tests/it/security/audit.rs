@@ -152,7 +152,7 @@ fn gateway_node_records_caller_identity_and_denials() {
     let secret_of = |made: &Value| made["access_token"].as_str().expect("a string").to_owned();
     let id_of = |made: &Value| made["token_id"].as_str().expect("a string").to_owned();
     let root = eventually("a first token", || at(1, "", &["tokens", "init"]));
-    let create = ["tokens", "create", "ci", "--right", "acquire:ci/"];
+    let create = ["tokens", "create", "ci", "--permission", "acquire:ci/"];
     let ci = eventually("a second token is created", || at(1, &secret_of(&root), &create));
     let acquire =
         |name| at(2, &secret_of(&ci), &["acquire", name, "--owner", "me", "--ttl", "10m"]);

@@ -161,7 +161,7 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
 
     // A client certificate has exactly the permissions that were granted to its name.
     secured.pki.make(&["client", "ci"]);
-    let create = ["tokens", "create", "ci", "--certificate", "--right", "acquire:ci/"];
+    let create = ["tokens", "create", "ci", "--certificate", "--permission", "acquire:ci/"];
     secured.retry_command(3, &admin, &create);
     let (crt, key) = (secured.pki.file("client-ci.crt"), secured.pki.file("client-ci.key"));
     let ci = ["--cert", crt.as_str(), "--key", key.as_str()];
@@ -209,7 +209,7 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
     fs::write(&admin, init["access_token"].as_str().expect("a string")).expect("no I/O error");
-    let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
+    let create = ["tokens", "create", "ci", "--certificate", "--permission", "inspect"];
     secured.retry_command(1, &["--token-file", &admin], &create);
     secured.pki.make(&["client", "ci"]);
     let (crt, key) = (secured.pki.file("stolen.crt"), secured.pki.file("stolen.key"));
@@ -440,7 +440,7 @@ fn client_connection_closes_when_certificate_expires() {
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
     fs::write(&admin, init["access_token"].as_str().expect("a string")).expect("no I/O error");
-    let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
+    let create = ["tokens", "create", "ci", "--certificate", "--permission", "inspect"];
     secured.retry_command(1, &["--token-file", &admin], &create);
     // The handshake may take longer than a short validity, so the test tries longer ones.
     for life in [4, 16, 64] {
@@ -525,7 +525,7 @@ fn break_glass_token_restores_access_and_is_audited() {
     let text = fs::read_to_string(&path).expect("the config is readable");
     cluster.add_settings(2, line);
     cluster.signal(2, "-HUP");
-    let create = ["tokens", "create", "admin-2", "--right", "admin"];
+    let create = ["tokens", "create", "admin-2", "--permission", "admin"];
     let fresh =
         eventually("the node accepts the break-glass token", || at(2, &access_token, &create).ok());
     let fresh: Value = serde_json::from_str(&fresh).expect("the JSON parses");
@@ -562,7 +562,7 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
     let secret = |made: &Value| made["access_token"].as_str().expect("a string").to_owned();
     let admin = eventually("a first token", || at(1, "", &["tokens", "init"]).ok());
     let admin = secret(&admin);
-    let create = ["tokens", "create", "short", "--right", "inspect", "--ttl", "3s"];
+    let create = ["tokens", "create", "short", "--permission", "inspect", "--ttl", "3s"];
     let short = secret(&eventually("a short one", || at(1, &admin, &create).ok()));
     // Each node serves stale reads from its local state. The token must expire at every node
     // although no client writes.

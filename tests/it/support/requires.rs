@@ -74,8 +74,8 @@ pub(crate) const POSTGRESQL: Prerequisite = Prerequisite {
 pub(crate) const PROMTOOL: Prerequisite =
     Prerequisite { name: "promtool of Prometheus", probe: &["promtool", "--version"] };
 pub(crate) const PYTHON: Prerequisite = Prerequisite {
-    name: "Python 3.9 or newer",
-    probe: &["python3", "-c", "import sys; sys.exit(sys.version_info < (3, 9))"],
+    name: "Python 3.11 or newer",
+    probe: &["python3", "-c", "import sys; sys.exit(sys.version_info < (3, 11))"],
 };
 pub(crate) const REDIS_CLI: Prerequisite =
     Prerequisite { name: "redis-cli", probe: &["redis-cli", "--version"] };

@@ -26,7 +26,7 @@ const OTHER_PIPELINE: &str = "migrate-2";
 
 impl Client {
     /// Releases the grants with a failure report, which it sometimes repeats. Returns false if the
-    /// report was refused, as it is below level 8.
+    /// report was refused.
     pub(super) async fn release_as_failed(&mut self, grants: &[Grant]) -> bool {
         let lease_ids: Vec<LeaseId> = grants.iter().map(|grant| grant.lease_id).collect();
         for &lease_id in &lease_ids {

@@ -8,9 +8,8 @@ use crate::random::Random;
 
 pub(super) const KIND: &str = "upgrade";
 
-/// The level at which a run with an upgrade starts. Level 9 changes only the archive, which is the
-/// same at levels 7 and 8, so one upgrade covers the changes of both levels.
-pub(crate) const PINNED_LEVEL: u8 = 7;
+/// The level at which a run with an upgrade starts. It is also the minimum level of simulated nodes.
+pub(crate) const PINNED_LEVEL: u8 = 8;
 
 /// Probability, per mille, that a run has an upgrade.
 const UPGRADE_PER_MILLE: u64 = 200;

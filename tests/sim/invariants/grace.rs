@@ -1,7 +1,7 @@
 //! The grace period: a waiter without a connection keeps its queue position for exactly that long.
 //!
 //! The period is shortened to 3 s only if the client has closed its connection, so a waiter has its
-//! whole period in a failover. From level 8 on, a grant does not restart the period. Without a
+//! whole period in a failover. A grant does not restart the period. Without a
 //! fault, a waiter whose client stays connected is never detached. After a fault, it is
 //! attached again.
 //!
@@ -169,11 +169,8 @@ impl Grace {
         Ok(())
     }
 
-    fn granted_while_detached(&mut self, grant: &Grant, level: u16) {
-        let Some(waiter) = self.waiters.get_mut(&grant.lease_id) else { return };
-        if level < 8 {
-            waiter.grace_until = Some(grant.granted_at.plus_ms(waiter.grace_ms));
-        } else {
+    fn granted_while_detached(&self, grant: &Grant) {
+        if self.waiters.contains_key(&grant.lease_id) {
             self.coverage.reach("a grant during a grace period");
         }
     }
@@ -209,7 +206,7 @@ impl Invariant for Grace {
                 EventKind::Granted { grant, is_attached: true, .. } => {
                     self.waiters.remove(&grant.lease_id);
                 }
-                EventKind::Granted { grant, .. } => self.granted_while_detached(grant, entry.level),
+                EventKind::Granted { grant, .. } => self.granted_while_detached(grant),
                 EventKind::Ended { ended, .. } => self.ended(ended)?,
                 _ => {}
             }

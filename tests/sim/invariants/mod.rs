@@ -46,8 +46,6 @@ use crate::fault_coverage::FaultCoverage;
 
 /// An applied entry. The invariants see it once, when the first node applies it.
 pub(crate) struct Entry<'a> {
-    /// The feature level whose rules apply to the entry.
-    pub(crate) level: u16,
     pub(crate) at_ms: u64,
     /// The stable time before the entry; see [`Invariant::stable_time_elapsed`].
     pub(crate) stable_ms: u64,

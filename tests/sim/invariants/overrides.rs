@@ -15,9 +15,6 @@ use super::builds::Build;
 use super::{Entry, Invariant, grants_in, overrides};
 use crate::fault_coverage::FaultCoverage;
 
-/// At earlier feature levels, a duplicate acquire can undo an override.
-const FIRST_CHECKED_LEVEL: u16 = 8;
-
 /// The bounds of the build that a lock stores for one pipeline.
 #[derive(Debug)]
 struct StoredBuild {
@@ -159,9 +156,6 @@ impl Invariant for Overrides {
             }
             for grant in grants_in(outcome) {
                 self.end_wait(grant.lease_id);
-            }
-            if entry.level < FIRST_CHECKED_LEVEL {
-                self.stored.clear();
             }
         }
 

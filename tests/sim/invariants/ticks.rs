@@ -3,7 +3,7 @@
 //! - A start is skipped only because of a run that started less than a period before it.
 //! - Two punctual starts of one tick never both run while the first is still stored, and a punctual
 //!   start is skipped only because of a run of the same or a later tick.
-//! - From level 8 on, N periods have at most N + 1 runs, whenever the starts come. Only the first
+//! - N periods have at most N + 1 runs, whenever the starts come. Only the first
 //!   lock names the job, so jobs that share another lock do not skip each other.
 
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl Ticks {
         Self { coverage, ..Self::default() }
     }
 
-    fn ran(&mut self, start: &Start, granted_at: LeaseTime, level: u16) -> Result<(), String> {
+    fn ran(&mut self, start: &Start, granted_at: LeaseTime) -> Result<(), String> {
         let periods = self.counted_periods.entry(start.job.clone()).or_default();
         let last_run = self.last_runs.insert(start.job.clone(), (start.clone(), granted_at));
         if let Some((last, last_granted_at)) = last_run {
@@ -70,9 +70,6 @@ impl Ticks {
             if periods_by_lease_clock > start.wall_ms.saturating_sub(last.wall_ms) / PERIOD_MS {
                 periods.clear();
             }
-        }
-        if level < 8 {
-            return Ok(());
         }
 
         if periods.last() == Some(&start.period()) {
@@ -90,15 +87,9 @@ impl Ticks {
     }
 
     /// Checks a start that was skipped because of the run with this token on this lock.
-    fn skipped(
-        &self,
-        start: &Start,
-        name: &LockName,
-        token: Token,
-        level: u16,
-    ) -> Result<(), String> {
+    fn skipped(&self, start: &Start, name: &LockName, token: Token) -> Result<(), String> {
         if *name != start.job {
-            return if level < 8 { Ok(()) } else { Err(format!("{name} skipped {start:?}")) };
+            return Err(format!("{name} skipped {start:?}"));
         }
 
         self.coverage.reach("a start skipped because its tick had run");
@@ -123,13 +114,13 @@ impl Invariant for Ticks {
             let start = Start { job: acquire.claims()[0].name.clone(), wall_ms: job_start.wall_ms };
 
             if let Outcome::Rejected(Rejection::TickTaken { name, run }) = outcome {
-                self.skipped(&start, name, run.token, entry.level)?;
+                self.skipped(&start, name, run.token)?;
             }
             // The retry of a run gets the same token.
             if let Some(grant) = grants_in(outcome).first()
                 && self.runs.insert(grant.token, start.clone()).is_none()
             {
-                self.ran(&start, grant.granted_at, entry.level)?;
+                self.ran(&start, grant.granted_at)?;
             }
         }
         Ok(())

@@ -138,7 +138,7 @@ class Issuer:
         """Adds the issuer `github`, and the credential `shop` for its JWTs."""
         cluster.oarlock("issuers", "add", "github", "--url", self.url, "--issuer-ca", self.ca)
         conditions = f"--issuer github --audience {self.audience} --claim repository_id=456789"
-        rights = "--claim environment=production --right acquire --right inspect"
+        rights = "--claim environment=production --permission acquire --permission inspect"
         cluster.oarlock("tokens", "create", "shop", *conditions.split(), *rights.split(), *flags)
 
 

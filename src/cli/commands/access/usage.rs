@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use clap::Args;
-use oarlock_client::ClientError;
 use oarlock_client::wire::{IdentityUsage, ResourceUsage, SharedLimit, Usage};
 use oarlock_service::identity::accounts::Resource;
 
@@ -46,12 +45,7 @@ pub(crate) struct UsageArgs {
 
 /// Shows how much of the shared resources each identity uses, or only the one that is named.
 pub(crate) async fn usage(globals: &GlobalArgs, args: UsageArgs) -> Result<(), CliError> {
-    // A 404 means that the node does not have this endpoint at all.
-    let mut usage = globals.client().usage().await.map_err(|error| match error {
-        ClientError::Refused(ref problem) if problem.status == 404 => CliError::from(error)
-            .with_message("this node runs an older release that does not report usage; upgrade it"),
-        error => error.into(),
-    })?;
+    let mut usage = globals.client().usage().await?;
 
     // The node has omitted the identities that the caller may not see.
     if let Some(name) = &args.identity {

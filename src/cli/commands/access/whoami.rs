@@ -32,7 +32,7 @@ struct WhoAmIReport {
 
 pub(crate) async fn whoami(globals: &GlobalArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let credential = client.credential().await?;
+    let credential = client.whoami().await?;
     let holder = lock_unlock::holder(globals, &client, &HolderArgs { explicit_name: None }).await?;
 
     globals.show(&WhoAmIReport { credential, holder: holder.name().to_owned() }, text);
@@ -55,14 +55,7 @@ fn text(WhoAmIReport { credential, holder }: &WhoAmIReport) -> String {
         write_workload(&mut text, workload);
     }
 
-    // An older node reports neither permissions nor usage, and the table would wrongly say "no" to
-    // every action.
-    let permissions = parse_permissions(&credential.rights);
-    if permissions.is_empty() {
-        return text;
-    }
-
-    write_permissions(&mut text, &permissions);
+    write_permissions(&mut text, &parse_permissions(&credential.rights));
     write_usage(&mut text, &credential.usage);
     text
 }
@@ -138,9 +131,9 @@ mod tests {
         let warns = |days: u64| {
             let workload =
                 serde_json::json!({ "issuer": "k8s", "expires_in_ms": days * 86_400_000 });
-            let mut credential = WhoAmI::default();
-            credential.name = Some("shop".to_owned());
-            credential.workload = Some(serde_json::from_value(workload).expect("the JSON fits"));
+            let workload = Some(serde_json::from_value(workload).expect("the JSON fits"));
+            let credential =
+                WhoAmI { name: Some("shop".to_owned()), workload, ..WhoAmI::default() };
             text(&WhoAmIReport { credential, holder: "shop".to_owned() }).contains("Warning")
         };
         assert_eq!([1, 366, 3_650].map(warns), [false, false, true]);
@@ -148,10 +141,9 @@ mod tests {
 
     #[test]
     fn whoami_lists_scope_of_each_permission() {
-        let mut credential = WhoAmI::default();
-        credential.name = Some("ben".to_owned());
-        credential.rights =
+        let rights =
             ["acquire:stage/", "acquire:dev/", "inspect", "admin"].map(String::from).into();
+        let credential = WhoAmI { name: Some("ben".to_owned()), rights, ..WhoAmI::default() };
         let text = text(&WhoAmIReport { credential, holder: "ben".to_owned() });
         let scopes: Vec<&str> =
             text.lines().filter_map(|line| Some(line.split_once(") ")?.1.trim())).collect();

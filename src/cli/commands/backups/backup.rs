@@ -155,8 +155,8 @@ async fn request_backup(client: &Client) -> Result<Download, CliError> {
     ))
 }
 
-/// Reports a stored backup to the cluster's monitoring. The backup is usable either way, and a node
-/// of an older release rejects the request, so a failure is only a warning.
+/// Reports a stored backup to the cluster's monitoring. The backup is usable either way, so a
+/// failure is only a warning.
 async fn confirm(client: &Client) {
     if let Err(error) = client.confirm_backup().await {
         note(&format!(

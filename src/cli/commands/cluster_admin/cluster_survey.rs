@@ -4,7 +4,7 @@
 //! therefore uses no client. It samples the cluster ID on new connections: to each endpoint, to
 //! each address of a host name, and repeatedly, because a load balancer picks a node for each
 //! connection. The samples go to `/livez` without a credential, so they use no quota and leave no
-//! line in the audit log. Nodes up to 0.5.0 and those of `oarlock dev` send no ID there. Theirs is
+//! line in the audit log. `oarlock dev` sends no ID there, and a gateway can drop it. Such an ID is
 //! known only from the one status request to each endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -174,10 +174,8 @@ mod tests {
 
     #[test]
     fn connected_member_that_acknowledges_nothing_is_not_ready() {
-        let mut link = Link::default();
-        (link.node_id, link.has_contact) = (3, true);
-        let mut diagnostics = Diagnostics::default();
-        diagnostics.links = vec![link];
+        let link = Link { node_id: 3, has_contact: true, ..Link::default() };
+        let diagnostics = Diagnostics { links: vec![link], ..Diagnostics::default() };
         let leader = NodeReport { diagnostics: Some(diagnostics), ..missing_node_3(1) };
         assert_eq!(state_of_node_3(&[leader, unready(3)]), MemberState::NotReady);
     }

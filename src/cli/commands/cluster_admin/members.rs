@@ -183,8 +183,8 @@ async fn members_from_leader(
 }
 
 async fn fetch_members(client: &Client) -> Result<MemberList, ClientError> {
-    let (Members { leader_id, members }, silent) = client.members_and_silent().await?;
-    Ok(MemberList { leader_id, members, silent, health: Vec::new() })
+    let Members { leader_id, members, silent } = client.members().await?;
+    Ok(MemberList { leader_id, members, silent: silent.unwrap_or_default(), health: Vec::new() })
 }
 
 /// Only the leader reports the replication lag.

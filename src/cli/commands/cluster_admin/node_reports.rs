@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oarlock_client::wire::{Cluster, Diagnostics};
 
-use crate::cli::cluster::diagnosis::{self, NodeStatus, ProbeError, is_leader};
+use crate::cli::cluster::diagnosis::{self, ProbeError, is_leader};
 use crate::cli::cluster::global_args::GlobalArgs;
 
 /// What was fetched from one address.
@@ -22,7 +22,7 @@ pub(super) struct NodeReport {
     pub(super) cluster: Result<Cluster, ProbeError>,
     /// The members that the node cannot reach.
     pub(super) silent: Vec<u64>,
-    /// `None` if the node runs a release before 0.5.0.
+    /// `None` if the node has returned no status.
     pub(super) diagnostics: Option<Diagnostics>,
     /// Whether further requests to the address have reached the same node. Only `doctor` tests this.
     pub(super) leads_to_one_node: bool,
@@ -32,10 +32,11 @@ pub(super) struct NodeReport {
 
 impl NodeReport {
     /// Creates the report of an endpoint.
-    pub(super) fn new(address: String, response: Result<NodeStatus, ProbeError>) -> Self {
-        let (cluster, silent, diagnostics) = match response {
-            Ok(NodeStatus { cluster, silent, diagnostics }) => (Ok(cluster), silent, diagnostics),
-            Err(error) => (Err(error), Vec::new(), None),
+    pub(super) fn new(address: String, mut cluster: Result<Cluster, ProbeError>) -> Self {
+        // `status` prints the cluster as JSON, with its own judgement instead of these observations.
+        let (silent, diagnostics) = match &mut cluster {
+            Ok(view) => (view.silent.take().unwrap_or_default(), view.diagnostics.take()),
+            Err(_) => (Vec::new(), None),
         };
         Self {
             address,
@@ -154,16 +155,16 @@ pub(super) mod tests {
             snapshot_index: 0,
             quorum_age_ms: Some(40),
             ready: true,
+            silent: None,
+            diagnostics: None,
         };
         change(&mut cluster);
-        let status = NodeStatus { cluster, silent: Vec::new(), diagnostics: None };
         let metrics = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n".to_owned();
-        NodeReport { metrics, ..NodeReport::new(format!("n{node_id}:7400"), Ok(status)) }
+        NodeReport { metrics, ..NodeReport::new(format!("n{node_id}:7400"), Ok(cluster)) }
     }
 
     pub(crate) fn with_hung_disk(report: NodeReport) -> NodeReport {
-        let mut diagnostics = Diagnostics::default();
-        diagnostics.disk_hung = true;
+        let diagnostics = Diagnostics { disk_hung: true, ..Diagnostics::default() };
         NodeReport { diagnostics: Some(diagnostics), ..report }
     }
 

@@ -50,7 +50,7 @@ struct Status {
     health: Vec<MemberHealth>,
     #[serde(skip_serializing_if = "Option::is_none")]
     behaviour: Option<Level>,
-    /// The alarms that block grants. `None` if unknown, as with a node of an earlier release.
+    /// The alarms that block grants. `None` if unknown.
     stoppages: Option<Vec<Stoppage>>,
 }
 
@@ -434,7 +434,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::cluster::diagnosis::NodeStatus;
     use crate::cli::commands::cluster_admin::node_reports::tests::with_hung_disk;
 
     fn view(node_id: u64, ready: bool) -> Cluster {
@@ -454,8 +453,7 @@ mod tests {
 
     fn responding(cluster: Cluster, silent: &[u64]) -> NodeReport {
         let address = format!("n{}:1", cluster.node_id);
-        let status = NodeStatus { cluster, silent: silent.to_vec(), diagnostics: None };
-        NodeReport::new(address, Ok(status))
+        NodeReport::new(address, Ok(Cluster { silent: Some(silent.to_vec()), ..cluster }))
     }
 
     fn status_of(reports: &[NodeReport]) -> Status {

@@ -37,5 +37,5 @@ pub(crate) async fn transfer(globals: &GlobalArgs, args: TransferArgs) -> Result
 async fn is_serving_leader(globals: &GlobalArgs, node_id: u64) -> bool {
     let responses = query_all(globals, globals.addresses()).await;
     let mut statuses = responses.into_iter().filter_map(|(_, response)| response.ok());
-    statuses.any(|status| status.cluster.ready && status.cluster.leader_id == Some(node_id))
+    statuses.any(|status| status.ready && status.leader_id == Some(node_id))
 }

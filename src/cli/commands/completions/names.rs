@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use oarlock_client::{Client, ClientError};
+use oarlock_client::{Client, ClientError, ListOptions};
 use tokio::time::timeout;
 
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -131,12 +131,15 @@ async fn fetch_names(client: &Client, typed: &str, only_frozen: bool) -> Vec<Str
     };
     let (mut names, listing, history) = tokio::join!(
         frozen,
-        try_request(client.list_visible(typed, LOCKS_MAX, None)),
+        try_request(client.list(
+            typed,
+            ListOptions { limit: Some(LOCKS_MAX), partial: true, ..ListOptions::default() }
+        )),
         try_request(client.recent_grants(directory)),
     );
 
     if let Some(listing) = listing {
-        names.extend(listing.page.locks.into_iter().map(|lock| lock.lock));
+        names.extend(listing.locks.into_iter().map(|lock| lock.lock));
     }
     if let Some(history) = history {
         names.extend(history.grants.into_iter().map(|grant| grant.lock));

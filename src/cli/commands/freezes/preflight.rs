@@ -4,15 +4,14 @@
 //! partially applied. These checks predict such rejections. The nodes still decide each request,
 //! and can reject it if another client uses up a limit in the meantime.
 
+use oarlock_client::Client;
 use oarlock_client::wire::{Usage, WhoAmI};
-use oarlock_client::{Client, ClientError};
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::auth::permission::{Action, Scope, allow, parse_permissions};
 
 use crate::cli::CliError;
 use crate::cli::commands::freezes::file::FileEntry;
 use crate::cli::commands::freezes::pacing::paced;
-use crate::cli::flags::warning::warn;
 
 /// Fails if the cluster would reject a change. `scopes` has the holder and the name of each freeze
 /// that is created, updated or lifted, and `new_entries` the entries that do not exist yet.
@@ -21,7 +20,7 @@ pub(super) async fn check(
     scopes: &[(&String, &String)],
     new_entries: &[&FileEntry],
 ) -> Result<(), CliError> {
-    let caller = paced(|| client.credential()).await?;
+    let caller = paced(|| client.whoami()).await?;
     check_permissions(&caller, scopes)?;
 
     // Updating or lifting a freeze takes nothing from a limit. Lifting makes no room for the new
@@ -29,15 +28,7 @@ pub(super) async fn check(
     if new_entries.is_empty() {
         return Ok(());
     }
-    let usage = match paced(|| client.usage()).await {
-        Ok(usage) => usage,
-        // An older release has no usage endpoint, which must not keep the file from being applied.
-        Err(ClientError::Refused(problem)) if problem.status == 404 => {
-            warn("limits were not checked, because the cluster's release does not report usage");
-            return Ok(());
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let usage = paced(|| client.usage()).await?;
 
     let plan_count = new_entries.iter().filter(|entry| entry.is_plan()).count();
     check_limit(&usage, &caller, Resource::ScheduledFreezes, plan_count)?;
@@ -56,10 +47,6 @@ pub(super) async fn check(
 fn check_permissions(caller: &WhoAmI, scopes: &[(&String, &String)]) -> Result<(), CliError> {
     // Without access control there is no identity, and everything is allowed.
     let Some(identity) = &caller.name else { return Ok(()) };
-    // Earlier releases report no permissions, so nothing can be predicted.
-    if caller.rights.is_empty() {
-        return Ok(());
-    }
 
     let permissions = parse_permissions(&caller.rights);
     let mut denied_scopes = Vec::new();

@@ -162,7 +162,7 @@ fn parse_time(
 pub(crate) async fn warn_of_next(client: Client, lock: String) {
     tokio::time::sleep(WARNING_DELAY).await;
 
-    // Errors are ignored, because earlier releases do not support freezes.
+    // The warning is optional, so an error is ignored.
     let Ok(Freezes { plans, .. }) = client.freezes_over(&lock).await else { return };
 
     for plan in plans {

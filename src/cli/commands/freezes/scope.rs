@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use oarlock_client::Client;
+use oarlock_client::{Client, ListOptions};
 use tokio::time::timeout;
 
 use crate::cli::flags::warning::warn;
@@ -60,8 +60,11 @@ pub(super) async fn warn_of_frozen_prefix(client: &Client, name: &str) {
 
 /// Returns a lock under the prefix, or `None` if there is none or a request fails.
 async fn lock_under(client: &Client, prefix: &str) -> Option<String> {
-    let mut listing = client.list_visible(prefix, 1, None).await.ok()?;
-    if let Some(lock) = listing.page.locks.pop() {
+    let mut listing = client
+        .list(prefix, ListOptions { limit: Some(1), partial: true, ..ListOptions::default() })
+        .await
+        .ok()?;
+    if let Some(lock) = listing.locks.pop() {
         return Some(lock.lock);
     }
 

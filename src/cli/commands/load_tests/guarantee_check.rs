@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use oarlock_client::{Client, ClientError};
+use oarlock_client::{Client, ClientError, ListOptions};
 use oarlock_prove::checker::{self, Verdict};
 use oarlock_prove::history::{History, Records};
 use oarlock_prove::report::{self, ReportHeader};
@@ -236,7 +236,8 @@ async fn check_prefix_unused(globals: &GlobalArgs, plan: &Plan) -> Result<(), Cl
     }
 
     let prefix = plan.locks.prefix();
-    let page = client.list(prefix, 1, None).await?;
+    let page =
+        client.list(prefix, ListOptions { limit: Some(1), ..ListOptions::default() }).await?;
     if let Some(lock) = page.locks.first() {
         return Err(CliError::usage(format!(
             "the prefix {prefix} is in use ({} exists); choose another --prefix, or omit it",
@@ -281,7 +282,9 @@ async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), 
     result?;
 
     // The prefix was unused at the start, so any lock under it is left over from this run.
-    let response = client.list(plan.locks.prefix(), 1, None).await;
+    let response = client
+        .list(plan.locks.prefix(), ListOptions { limit: Some(1), ..ListOptions::default() })
+        .await;
     let page = response.map_err(|error| CleanupError::Unreachable(error.to_string()))?;
     if let Some(lock) = page.locks.first() {
         let reason = format!("{} still exists, although all its leases were released", lock.lock);

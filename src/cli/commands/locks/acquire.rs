@@ -13,8 +13,6 @@ use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, default_owner, resolve_owner};
 use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::legacy::{self, RequestForm};
-use crate::cli::cluster::legacy_builds;
 use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases};
 use crate::cli::cluster::waiting::{self, WaitEnd};
@@ -104,7 +102,7 @@ impl AcquireArgs {
 /// Acquires locks, and exits while they are held. Under the name of a holder (`--as` or
 /// `OARLOCK_AS`) they are persistent: later commands renew and release them by that name.
 pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Result<(), CliError> {
-    let client = globals.client().bound_to_cluster();
+    let client = globals.client();
 
     let AcquireArgs { names, mode, owner, options, lease, .. } = &mut args;
     ci_build::complete(names, mode.mode(), owner.as_deref(), options, &mut lease.metadata)?;
@@ -136,12 +134,7 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     };
     let leases = match joined {
         Some(leases) => leases,
-        None => {
-            legacy_builds::with_fallback(&client, &request, async |sender, request, _form| {
-                acquire_leases(globals, sender, request.clone()).await
-            })
-            .await?
-        }
+        None => acquire_leases(globals, &client, request).await?,
     };
 
     globals.warn_of_dev_cluster(&client);
@@ -165,16 +158,8 @@ async fn acquire_persistent(
     request.set_caller(&caller);
 
     let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));
-    legacy_builds::with_fallback(client, &request, async |sender, request, form| {
-        let holder = sender.holder(name);
-        let request = match form {
-            RequestForm::Current => request.clone(),
-            RequestForm::Legacy => legacy::downgrade_persistent(&holder, request).await?,
-        };
-        let describe = |lease: &Lease| persistent::describe_lease(lease, name);
-        persistent::acquire(globals, &holder, &request, describe, &undo_advice).await
-    })
-    .await
+    let describe = |lease: &Lease| persistent::describe_lease(lease, name);
+    persistent::acquire(globals, &client.holder(name), &request, describe, &undo_advice).await
 }
 
 /// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has
@@ -186,8 +171,7 @@ async fn join(
     holder_name: String,
     mut request: LockRequest,
 ) -> Result<Option<Vec<Lease>>, CliError> {
-    let holder = client.holder(&holder_name);
-    let others = OtherLeases::read(&holder, &[]).await?;
+    let others = OtherLeases::read(&client.holder(&holder_name), &[]).await?;
     if !request.names.iter().any(|lock| others.cover(lock)) {
         return Ok(None);
     }
@@ -199,30 +183,7 @@ async fn join(
     if request.ttl_ms == TtlMs::Forever {
         request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
     }
-
-    legacy_builds::with_fallback(client, &request, async |sender, request, form| {
-        if form == RequestForm::Current {
-            return acquire_leases(globals, sender, request.clone()).await.map(Some);
-        }
-
-        // A cluster below feature level 7 lets the request join any grant of the holder, even that
-        // of a parallel command, which it should wait for. That is checked afterwards.
-        let leases = acquire_leases(globals, sender, legacy::downgrade(request)).await?;
-        let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
-        if matches!(is_shared, Ok(false)) {
-            return Ok(Some(leases));
-        }
-
-        // A parallel command shares the grant, or may do so if the check has failed. The leases are
-        // released, so that the caller can queue without the name. If a release fails, the command
-        // fails, and the remaining leases expire after their TTL.
-        for lease in &leases {
-            client.release(&lease.lease_id).await?;
-        }
-        is_shared?;
-        Ok(None)
-    })
-    .await
+    acquire_leases(globals, client, request).await.map(Some)
 }
 
 /// Acquires ordinary, non-persistent leases. A grant that is already lost when it arrives is
@@ -283,16 +244,16 @@ async fn acquire_leases(
                     Err(error) => (leases, error),
                 }
             }
-            WaitEnd::Failed(failure) if has_new_id && failure.error.is_late_grant() => {
-                (Vec::new(), failure.error)
+            WaitEnd::Failed(failure) if has_new_id && failure.is_late_grant() => {
+                (Vec::new(), failure)
             }
             // The lock may have been granted, and only a retry with the same id finds out.
-            WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
-                let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
-                return Err(with_retry_advice(late_grant.unwrap_or(failure.error), &retry_flags));
+            WaitEnd::Failed(failure) if matches!(failure, ClientError::Unknown(_)) => {
+                let late_grant = failure.after_late_grant().filter(|_| had_late_grant);
+                return Err(with_retry_advice(late_grant.unwrap_or(failure), &retry_flags));
             }
             WaitEnd::Failed(failure) => {
-                let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
+                let late_grant = failure.after_late_grant().filter(|_| had_late_grant);
                 return Err(late_grant.map_or_else(|| request.to_error(failure), CliError::from));
             }
             // `acquire` exits with 128 plus the signal number instead of terminating by the signal.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use oarlock_client::ClientError;
-use oarlock_client::wire::{ForceReleased, InspectedLock};
+use oarlock_client::wire::{ForceReleased, Lock};
 use oarlock_core::ids::WaiterId;
 use oarlock_core::limits;
 use oarlock_text::text;
@@ -82,7 +82,7 @@ pub(crate) async fn force_release(
     // The state is read only for that message, so a failure does not stop the force release.
     let mut before = None;
     if lock_delay.is_some()
-        && let Ok(result) = timeout(INSPECT_TIMEOUT, client.inspect_all(name, LINEARIZABLE)).await
+        && let Ok(result) = timeout(INSPECT_TIMEOUT, client.inspect(name, LINEARIZABLE)).await
     {
         before = result.ok();
     }
@@ -94,7 +94,7 @@ pub(crate) async fn force_release(
     let forced = result.map_err(|error| with_retry_advice(error, &args))?;
 
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
-    let after = client.inspect_all(name, LINEARIZABLE).await.ok();
+    let after = client.inspect(name, LINEARIZABLE).await.ok();
     globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), after.as_ref()));
     Ok(())
 }
@@ -119,8 +119,8 @@ fn with_retry_advice(error: ClientError, args: &ForceReleaseArgs) -> CliError {
 fn describe(
     args: &ForceReleaseArgs,
     forced: &ForceReleased,
-    before: Option<&InspectedLock>,
-    after: Option<&InspectedLock>,
+    before: Option<&Lock>,
+    after: Option<&Lock>,
 ) -> String {
     let result = match (args.waiter, forced.released.len()) {
         (Some(id), 0) => format!("waiter {id} is not in the queue; nothing was removed"),
@@ -132,7 +132,7 @@ fn describe(
     let mut text = format!("{}: {result}\n", forced.lock);
 
     let Some(after) = after else { return text };
-    if let Some(why) = &after.lock.why {
+    if let Some(why) = &after.why {
         let _ = writeln!(text, "  now: {}", escape_line(&why.text));
     }
 
@@ -155,8 +155,8 @@ fn describe(
 /// is already running. The operator then expects no holder, so only the new delay is reported.
 fn describe_without_revocation(
     args: &ForceReleaseArgs,
-    before: Option<&InspectedLock>,
-    after: Option<&InspectedLock>,
+    before: Option<&Lock>,
+    after: Option<&Lock>,
 ) -> String {
     let Some(requested_ms) = args.lock_delay.map(ms) else {
         let cause = args.token.map(|token| format!(", because none has the fencing token {token}"));
@@ -177,7 +177,7 @@ fn describe_without_revocation(
     // holder. A cluster whose members do not all support that yet leaves the delay in place, which
     // shows as more time left than was requested.
     let was_delayed = delay_left_ms(before).is_some();
-    let names_last_holder = !before.lock.held && before.lock.last_token == args.token;
+    let names_last_holder = !before.held && before.last_token == args.token;
     let is_applied = delay_left_ms(after).unwrap_or(0) <= requested_ms;
     let had_effect = was_delayed && (args.all || names_last_holder) && is_applied;
     if !had_effect {
@@ -192,21 +192,21 @@ fn describe_without_revocation(
 }
 
 /// Returns the rest of the lock-delay or minimum hold time, if the lock is in either.
-fn delay_left_ms(state: &InspectedLock) -> Option<u64> {
-    state.lock.why.as_ref()?.reopens_in_ms
+fn delay_left_ms(state: &Lock) -> Option<u64> {
+    state.why.as_ref()?.reopens_in_ms
 }
 
 /// Returns the value of `--token` that ends the current lock-delay without affecting a holder.
-fn token_to_end_lock_delay(state: &InspectedLock) -> Option<u64> {
+fn token_to_end_lock_delay(state: &Lock) -> Option<u64> {
     // Without an explanation, nothing blocks the lock.
-    let why = state.lock.why.as_ref()?;
+    let why = state.why.as_ref()?;
 
-    // A cluster below feature level 7 reports only that the lock is unavailable, not why.
+    // A node that lags behind reports only that the lock is unavailable, not why.
     let delay_ms = state.lock_delay_ms.or(why.reopens_in_ms).unwrap_or(0);
     let is_in_lock_delay = delay_ms > 0 && !state.in_shortest_hold;
 
     // While a shared lock has other holders, the last token may be one of theirs.
-    if is_in_lock_delay && !state.lock.held { state.lock.last_token } else { None }
+    if is_in_lock_delay && !state.held { state.last_token } else { None }
 }
 
 #[cfg(test)]

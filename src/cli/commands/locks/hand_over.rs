@@ -6,7 +6,6 @@ use oarlock_client::wire::who;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::legacy::{self, RequestForm};
 use crate::cli::commands::locks::acquire::{describe_lease, with_retry_advice};
 use crate::cli::commands::locks::lease_args::LeaseArgs;
 use crate::cli::commands::locks::persistent::describe_lifetime;
@@ -63,17 +62,8 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
     request.holder = holder;
     let retry_flags = format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
 
-    // A cluster below feature level 7 rejects the newer request fields. The closure then runs
-    // again, and sends the legacy form.
-    let (lease, _deadline) = legacy::with_fallback(&globals.client(), async |sender, form| {
-        let request = match form {
-            RequestForm::Current => request.clone(),
-            RequestForm::Legacy => legacy::downgrade_hand_over(sender, &request).await?,
-        };
-        let result = sender.hand_over_with_terms(&args.lease_id, request.to_hand_over()).await;
-        result.map_err(|error| with_retry_advice(error, &retry_flags))
-    })
-    .await?;
+    let result = globals.client().hand_over(&args.lease_id, request.to_hand_over()).await;
+    let (lease, _deadline) = result.map_err(|error| with_retry_advice(error, &retry_flags))?;
 
     globals.show(&lease, |lease| {
         let whose = format!("{}'s", who(&lease.owner, &lease.metadata));

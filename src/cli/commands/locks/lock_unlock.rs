@@ -11,7 +11,6 @@ use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{self, Caller};
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::legacy::{self, RequestForm};
 use crate::cli::cluster::lock_request::LockRequest;
 use crate::cli::commands::locks::{persistent, renew_release};
 use crate::cli::flags::acquire_options::AcquireOptionArgs;
@@ -124,18 +123,8 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     };
     let undo_advice = format!("`oarlock unlock {}{as_flag}` releases it", quoted(&args.name));
 
-    // A cluster below feature level 7 rejects `ttl_scope`. The closure then runs again, and sends
-    // the legacy form.
-    legacy::with_fallback(&client, async |sender, form| {
-        let holder = sender.holder(holder.name());
-        let request = match form {
-            RequestForm::Current => request.clone(),
-            RequestForm::Legacy => legacy::downgrade_reservation(&holder, &request).await?,
-        };
-        let describe = |lease: &Lease| describe_reservation(lease, holder.name(), &as_flag);
-        persistent::acquire(globals, &holder, &request, describe, &undo_advice).await
-    })
-    .await
+    let describe = |lease: &Lease| describe_reservation(lease, holder.name(), &as_flag);
+    persistent::acquire(globals, &holder, &request, describe, &undo_advice).await
 }
 
 /// Formats a new reservation, with the commands that use and release it.
@@ -173,7 +162,7 @@ pub(crate) async fn holder(
     let name = match args.name()?.or_else(caller::from_env) {
         Some(name) => name,
         None if globals.is_anonymous() => caller::person(None),
-        None => caller::person(client.whoami().await?.as_deref()),
+        None => caller::person(client.whoami().await?.name.as_deref()),
     };
     Ok(client.holder(name))
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use oarlock_client::wire::{Lease, Leases, Queued};
-use oarlock_client::{AcquireError, ClientError, Enqueued, HolderClient};
+use oarlock_client::{ClientError, Enqueued, HolderClient};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
@@ -59,7 +59,8 @@ pub(super) async fn acquire(
         },
         Ok(Enqueued::Waiting(queued)) => globals.show(&queued, describe_queued),
         // A retry under the same name returns the same leases, so it needs no request id.
-        Err(AcquireError { error: error @ ClientError::Unknown(_), .. }) => {
+        // After a replacement, it would go to the new cluster.
+        Err(error @ ClientError::Unknown(_)) if !error.is_cluster_replaced() => {
             return Err(CliError::unknown(format!("{error}; it is safe to retry the command")));
         }
         Err(failure) => return Err(request.to_error(failure)),
@@ -68,7 +69,7 @@ pub(super) async fn acquire(
 }
 
 /// Sends the request. Unless it queues in the background, also waits for the grant.
-async fn send(holder: &HolderClient, request: &LockRequest) -> Result<Enqueued, AcquireError> {
+async fn send(holder: &HolderClient, request: &LockRequest) -> Result<Enqueued, ClientError> {
     if request.is_background {
         return holder.enqueue(request.to_acquire()).await;
     }

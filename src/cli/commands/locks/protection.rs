@@ -1,18 +1,18 @@
 //! Recognizes the lock-delays and freezes that protect work which may still be running.
 
-use oarlock_client::wire::InspectedLock;
+use oarlock_client::wire::Lock;
 
 /// The metadata key that marks the freeze of a running command. The API does not show whether a
 /// freeze is renewed or has a fixed end. Stored in the cluster, and read by other clients.
 pub(crate) const RUNNING_KEY: &str = "renewed_by";
 
 /// Whether the lock is unavailable because work under a lost lease may still be running.
-pub(crate) fn is_in_lock_delay(inspected: &InspectedLock) -> bool {
-    if let Some(left_ms) = inspected.lock_delay_ms {
+pub(crate) fn is_in_lock_delay(lock: &Lock) -> bool {
+    if let Some(left_ms) = lock.lock_delay_ms {
         return left_ms > 0;
     }
 
-    // Below feature level 7, a lock does not store its lock-delay apart from its minimum hold.
-    let is_closed = inspected.lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some());
-    is_closed && !inspected.in_shortest_hold
+    // A node that lags behind does not report the lock-delay.
+    let is_closed = lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some());
+    is_closed && !lock.in_shortest_hold
 }

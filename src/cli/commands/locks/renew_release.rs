@@ -268,7 +268,6 @@ async fn try_release_kept(
         Ok(_) => Ok(false),
         // The argument may be a mistyped lease id, for which the caller's advice helps more.
         Err(ClientError::Refused(problem)) if problem.kind == "forbidden" => Ok(false),
-        Err(error) if error.may_be_unsupported() => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use oarlock_client::stream::Cause;
 use oarlock_client::wire::{
-    HOLDER_KEY, Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Value, Waiter, who,
+    HOLDER_KEY, Holder, Lock, Metadata, Mode, Staleness, Value, Waiter, who,
 };
 use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 
@@ -30,17 +30,16 @@ pub(crate) struct InspectArgs {
 }
 
 pub(crate) async fn inspect(globals: &GlobalArgs, args: InspectArgs) -> Result<(), CliError> {
-    let inspected = globals.client().inspect_all(&args.name, args.stale).await?;
-    globals.show(&inspected, |inspected| describe(inspected, &Clock::local()));
+    let lock = globals.client().inspect(&args.name, args.stale).await?;
+    globals.show(&lock, |lock| describe(lock, &Clock::local()));
     Ok(())
 }
 
 /// Formats the state, the holders, the waiters and the value of a lock for `oarlock inspect`.
-fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
-    let lock = &inspected.lock;
-    let mut text = format!("{}  {}\n", lock.lock, state_lines(inspected, clock).join("\n  "));
+fn describe(lock: &Lock, clock: &Clock) -> String {
+    let mut text = format!("{}  {}\n", lock.lock, state_lines(lock, clock).join("\n  "));
     // A lock can track the build numbers of CI jobs, so that an older build cannot acquire it.
-    if let Some(builds) = describe_builds(inspected) {
+    if let Some(builds) = describe_builds(lock) {
         let _ = writeln!(text, "  {builds}");
     }
 
@@ -58,9 +57,8 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
         let _ = writeln!(text, "  last    token {token}");
     }
 
-    // The ids can be missing: a cluster below feature level 7 does not report them.
     for (index, waiter) in lock.waiters.iter().enumerate() {
-        write_waiter(&mut text, waiter, inspected.waiter_ids.get(index));
+        write_waiter(&mut text, waiter, lock.waiter_ids.get(index));
     }
     write_omitted(&mut text, "waiters", lock.queue_length, lock.waiters.len());
 
@@ -83,11 +81,10 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
 
 /// Returns one line for each state that applies: held, frozen, in lock-delay. The server reports
 /// the cause `lock-delay` for both of the last two.
-fn state_lines(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
+fn state_lines(lock: &Lock, clock: &Clock) -> Vec<String> {
     // Without a freeze, `Cause::LockDelay` is unambiguous. A lock in lock-delay has no holders, but
     // must not be shown as free.
-    let lock = &inspected.lock;
-    if inspected.freezes.is_empty() {
+    if lock.freezes.is_empty() {
         let line = match &lock.why {
             Some(why) if why.cause == Cause::LockDelay => escape_line(&why.text),
             _ => describe_hold(lock),
@@ -100,18 +97,18 @@ fn state_lines(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
     if lock.held {
         lines.push(describe_hold(lock));
     }
-    lines.push(format!("frozen: {}", frozen(&inspected.freezes, clock)));
+    lines.push(format!("frozen: {}", frozen(&lock.freezes, clock)));
     if let Some(why) = &lock.why
         && let Some(remaining_ms) = why.reopens_in_ms
     {
-        lines.push(DelayCause::of(inspected).describe(remaining_ms));
+        lines.push(DelayCause::of(lock).describe(remaining_ms));
     }
     lines
 }
 
 /// Describes which build numbers the lock rejects, or returns `None` if it knows no build.
-fn describe_builds(inspected: &InspectedLock) -> Option<String> {
-    let text = match (inspected.newest_build, inspected.waiting_build) {
+fn describe_builds(lock: &Lock) -> Option<String> {
+    let text = match (lock.newest_build, lock.waiting_build) {
         (None, None) => return None,
         (Some(granted), None) => format!("newest build {granted}"),
         (None, Some(waiting)) => format!("build {waiting} is waiting"),
@@ -217,11 +214,11 @@ mod tests {
     use super::*;
     use crate::cli::output::time_format::tests::berlin;
 
-    fn describe(inspected: &InspectedLock) -> String {
-        super::describe(inspected, &berlin())
+    fn describe(lock: &Lock) -> String {
+        super::describe(lock, &berlin())
     }
 
-    fn lock(fields: Value) -> InspectedLock {
+    fn lock(fields: Value) -> Lock {
         let mut lock = json!({
             "lock": "a", "held": false, "holders": [], "holder_count": 0, "waiters": [],
             "queue_length": 0, "last_token": null, "token_ceiling": 9, "revision": 3,

@@ -87,8 +87,7 @@ pub(crate) async fn run(globals: &GlobalArgs, args: WatchArgs) -> Result<(), Cli
     Ok(())
 }
 
-/// Formats the time of an event. Gaps and events from earlier releases have none, and use the
-/// current time.
+/// Formats the time of an event. A gap has none, and uses the current time.
 fn format_time(event: &StreamEvent, clock: &Clock) -> String {
     let time = event.data["at"].as_str().and_then(|text| text.parse().ok());
     clock.stamp(time.unwrap_or_else(|| clock.now()))

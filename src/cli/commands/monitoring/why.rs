@@ -13,8 +13,6 @@ use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::legacy::{self, RequestForm};
-use crate::cli::cluster::legacy_builds;
 use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::flags::acquire_options::AcquireOptionArgs;
 use crate::cli::flags::holder::{HolderArgs, quoted};
@@ -118,12 +116,8 @@ impl WhyArgs {
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
     // With --ci, the request gets the same build number and pipeline as that of `oarlock run`.
     let WhyArgs { names, mode, options, .. } = &mut args;
-    let mut metadata = Vec::new();
-    ci_build::complete(names, mode.mode(), None, options, &mut metadata)?;
-    let mut request = args.into_request(globals)?;
-    // A dry run sends no metadata, but the fallback for older clusters (`legacy_builds`) reads the
-    // build from it.
-    request.metadata.extend(metadata);
+    ci_build::complete(names, mode.mode(), None, options, &mut Vec::new())?;
+    let request = args.into_request(globals)?;
 
     // With `--any`, the locks are a pool of which some are needed. Any other request needs all.
     let needed = match request.options.any {
@@ -169,18 +163,11 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
 
 /// Checks what would block the request at one of its locks.
 async fn dry_run(client: &Client, lock: &str, request: &LockRequest) -> Result<DryRun, CliError> {
-    legacy_builds::with_fallback(client, request, async |sender, request, form| {
-        let body = match form {
-            RequestForm::Current => request.to_dry_run(),
-            RequestForm::Legacy => legacy::downgrade_dry_run(request).to_dry_run(),
-        };
-        match sender.dry_run(lock, body).await {
-            // A dry run changes nothing, so an unknown outcome means "not applied".
-            Err(ClientError::Unknown(reason)) => Err(ClientError::Unreachable(reason).into()),
-            result => Ok(result?),
-        }
-    })
-    .await
+    match client.dry_run(lock, request.to_dry_run()).await {
+        // A dry run changes nothing, so an unknown outcome means "not applied".
+        Err(ClientError::Unknown(reason)) => Err(ClientError::Unreachable(reason).into()),
+        result => Ok(result?),
+    }
 }
 
 /// Rewrites the description of a freeze with local times, as in rejections. This is done only for a
@@ -204,10 +191,10 @@ async fn add_delay_advice(client: &Client, result: &mut DryRun) {
 
     // The command needs the last fencing token, which a dry run does not report. The advice is
     // optional, so it is omitted if the token cannot be read.
-    let Ok(inspected) = client.inspect_all(&result.lock, LINEARIZABLE).await else { return };
-    let Some(token) = inspected.lock.last_token else { return };
+    let Ok(inspected) = client.inspect(&result.lock, LINEARIZABLE).await else { return };
+    let Some(token) = inspected.last_token else { return };
     // With holders, the command would revoke the grant that has this token.
-    if inspected.lock.held {
+    if inspected.held {
         return;
     }
 

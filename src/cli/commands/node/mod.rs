@@ -5,6 +5,5 @@
 
 pub(crate) mod audit;
 pub(crate) mod dev;
-mod log_filter;
 pub(crate) mod ready;
 pub(crate) mod serve;

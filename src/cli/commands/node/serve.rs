@@ -14,7 +14,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::cli::commands::node::log_filter::with_current_targets;
 use crate::cli::flags::parsers::{trimmed_value, variable};
 use crate::cli::output::escape::{escape_json, escape_text};
 use crate::cli::output::stderr::EscapedLog;
@@ -259,7 +258,7 @@ fn log_to_stderr(config: &Config) -> Result<(), CliError> {
         "debug" | "trace" => "warn",
         _ => "off",
     };
-    let user_filter = with_current_targets(&config.log_level);
+    let user_filter = &config.log_level;
     let directives = format!("openraft={library_level},sled={library_level},{user_filter}");
     let filter = EnvFilter::try_new(directives)
         .map_err(|error| CliError::usage(format!("invalid log_level: {error}")))?;

@@ -24,11 +24,7 @@ use crate::types::time::{LeaseTime, LockDelay, PayloadTtl, Ttl};
 
 pub use self::acquire::{Acquire, AcquireExtras, Claim, Claims, EncodingChoice, JobStart};
 pub use self::failure::{Failure, KEPT_KEY, RESULT_KEY, ReleaseKept, ReportFailure};
-pub use crate::types::feature_level::{
-    LEVEL, LEVEL_OF_ACCOUNTS, LEVEL_OF_COMPACT_ENTRIES, LEVEL_OF_HOLDER_RULES,
-    LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_OPTIONS, LEVEL_OF_QUOTAS,
-    LEVEL_OF_STORED_DELAYS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
-};
+pub use crate::types::feature_level::LEVEL;
 
 /// The payload of one Raft log entry: a batch of commands, each with the lease time at which the
 /// leader received it.

@@ -94,6 +94,7 @@ async fn acquire_as_list(client: &Client, name: &str, owner: &str) -> String {
         wait_ms: WAIT_MS,
         ..AcquireManyRequest::default()
     };
-    let (mut granted, _) = client.acquire_many(request).await.expect("the lock is granted");
+    let (mut granted, _) =
+        client.acquire_locks(request.into(), |_| {}).await.expect("the lock is granted");
     granted.leases.remove(0).lease_id
 }

@@ -242,6 +242,9 @@ fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
 pub(super) fn finish_head(app: &App, must_close: bool, output: &mut Vec<u8>) {
     if let Some(id) = app.announced_cluster_id() {
         write_header("oarlock-cluster", id.as_bytes(), output);
+        if let Some(list) = app.announced_ancestors() {
+            write_header("oarlock-restored-from", list.as_bytes(), output);
+        }
     }
     if let Some(id) = app.service.leadership().leader_id {
         write_number_header("oarlock-leader", id, output);

@@ -162,7 +162,7 @@ async fn acquire_error(
     // request starts a scheduled `job`, report instead whether another run of the job is the cause.
     let is_in_min_hold = is_in_min_hold(app, contention).await;
     match &context.job {
-        Some(job) => job.explain_held(app, error, contention, is_in_min_hold, now).await,
+        Some(job) => job.explain_held(app, error, contention, is_in_min_hold).await,
         None if is_in_min_hold => error.in_shortest_hold(),
         None => error,
     }

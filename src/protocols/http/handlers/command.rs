@@ -1,13 +1,9 @@
 //! Validates acquire requests and converts them to state machine commands.
-//!
-//! A request without acquire options gets no extras. Its command then needs only feature level 1,
-//! so a cluster that is being upgraded can apply it.
 
 use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, ONCE_KEY, WithTerms};
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use oarlock_core::command::{
-    Acquire, AcquireExtras, Claim, Claims, Command, LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS,
-    LeaseLifetime, Mode, RESULT_KEY,
+    Acquire, AcquireExtras, Claim, Claims, Command, LeaseLifetime, Mode, RESULT_KEY,
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 use oarlock_core::ids::{LockName, Metadata, Owner, Permits, Pipeline, Reason, RequestId};
@@ -28,7 +24,6 @@ use crate::http::wire::translate::IDENTITY_KEY;
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
 /// The metadata keys that only nodes may set, apart from those for the origin of a workload.
-/// `KEPT_KEY` is not among them, because earlier clients set it when they keep a lock.
 const RESERVED_KEYS: [&str; 8] = [
     OVERRIDE,
     HOLDER_KEY,
@@ -133,8 +128,8 @@ async fn acquire(
     name::check_new(lock.as_str())?;
     let lifetime = lifetime(request.ttl_ms, request.session_id.as_deref())?;
     let request_id = request_id(request.request_id.as_deref(), idempotency_key)?;
-    let metadata = metadata_of(app, request_id, request.metadata)?;
-    let wait = wait(app, request.wait_ms)?;
+    let metadata = metadata_of(app, request.metadata)?;
+    let wait = WaitMs::new(request.wait_ms.unwrap_or(0))?;
     let grace = Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?;
     let mode = mode_of(request.mode, request.permits, request.limit)?;
     let lock_delay = LockDelay::new(request.lock_delay_ms.unwrap_or(0))?;
@@ -161,7 +156,7 @@ async fn acquire_many(
 
     let lifetime = lifetime(request.ttl_ms, request.session_id.as_deref())?;
     let request_id = request_id(request.request_id.as_deref(), idempotency_key)?;
-    let metadata = metadata_of(app, request_id, request.metadata)?;
+    let metadata = metadata_of(app, request.metadata)?;
 
     // Each lock gets its own lease.
     let mut claims = Vec::with_capacity(count);
@@ -176,19 +171,10 @@ async fn acquire_many(
     }
     let claims = Claims::List(claims);
 
-    let wait = wait(app, request.wait_ms)?;
+    let wait = WaitMs::new(request.wait_ms.unwrap_or(0))?;
     let grace = Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?;
     let owner = owner(app, request.owner.as_deref(), lifetime).await?;
     Ok(Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras: None })
-}
-
-/// The wait of a request, shortened to one hour while the cluster cannot store a longer one.
-fn wait(app: &App, wait_ms: Option<u64>) -> Result<WaitMs, ApiError> {
-    let wait = WaitMs::new(wait_ms.unwrap_or(0))?;
-    if wait.ms() > limits::WAIT_MS_MAX && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) {
-        return Ok(WaitMs::new(limits::WAIT_MS_MAX)?);
-    }
-    Ok(wait)
 }
 
 /// Validates the acquire options, which may be empty, and adds them and the named holder to the
@@ -325,11 +311,8 @@ pub(crate) fn parse_owner(app: &App, text: &str) -> Result<Owner, ApiError> {
     let host_and_pid = text.strip_prefix('@').and_then(|rest| rest.rsplit_once(':'));
     let is_default = host_and_pid.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
 
-    // An older node does not expand the owner. It would compute a different owner for a retry of
-    // this request and reject the retry, so expansion depends on the feature level.
     if is_default
         && let Some(name) = app.caller().credential_name()
-        && app.service.is_at_level(LEVEL_OF_NAMED_HOLDERS)
         && let Ok(owner) = Owner::new(&format!("{name}{text}"))
     {
         return Ok(owner);
@@ -396,7 +379,6 @@ pub(crate) fn request_id(
 /// cannot forge them. Adds the origin of a workload.
 pub(crate) fn metadata_of(
     app: &App,
-    request_id: Option<RequestId>,
     entries: Option<wire::Metadata>,
 ) -> Result<Metadata, ApiError> {
     let mut entries = entries.unwrap_or_default();
@@ -405,10 +387,9 @@ pub(crate) fn metadata_of(
 
     // Only a workload, which authenticates with a JWT, has an origin.
     let Some(jwt) = app.caller().jwt() else { return Ok(metadata) };
-    let with_origin = jwt.origin.add_to_metadata(&metadata).map_err(|error| {
+    jwt.origin.add_to_metadata(&metadata).map_err(|error| {
         ApiError::bad_request(format!(
             "`metadata` is too large once the subject of the JWT is added: {error}"
         ))
-    })?;
-    Ok(app.service.recorded_metadata(request_id, with_origin))
+    })
 }

@@ -1,7 +1,7 @@
 //! Reports failed work, and releases the locks that were kept after it.
 
 use axum::response::Response;
-use oarlock_client::wire::{self, FailedLeaseStatus};
+use oarlock_client::wire::{self, FailedLease, FailedLeaseStatus, FailureResponse};
 use oarlock_core::command::{ReleaseKept, ReportFailure};
 use oarlock_core::ids::{LeaseId, Reason, RequestId};
 use oarlock_core::limits::LOCKS_PER_ACQUIRE_MAX;
@@ -10,40 +10,13 @@ use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
-use serde::Serialize;
 
 use super::command;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{ApiError, ProblemBody};
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{body, name};
 use crate::net::http::json_response;
-
-/// Response of `POST /v1/failures`.
-// This is a `wire::FailureResponse` whose problems have their extensions.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct FailureResponse {
-    /// One entry for each lease of the request, in the same order.
-    leases: Vec<FailedLease>,
-}
-
-/// The effect of a failure report on one lease.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-struct FailedLease {
-    /// The state of the lease after the report.
-    status: FailedLeaseStatus,
-    /// The name of the lock, if it is known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lock: Option<String>,
-    /// The fencing token of the grant, if it is known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    token: Option<u64>,
-    /// For `lost`: the error that a release of the lease would have returned.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problem: Option<ProblemBody>,
-}
 
 /// `POST /v1/failures` ends the leases of failed work in one command or, with `keep`, leaves their
 /// locks held until a client releases them. Possession of the lease ids authorizes it.

@@ -108,7 +108,7 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         entries.insert("reason".to_owned(), reason);
     }
     let request_id = command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?;
-    let mut metadata = command::metadata_of(app, request_id, Some(entries))?;
+    let mut metadata = command::metadata_of(app, Some(entries))?;
     if let Some(holder) = &holder {
         metadata = holder_fields::with_holder_metadata(metadata, holder)?;
     }

@@ -5,7 +5,6 @@
 //! holder name is also copied into the metadata of each lease, so that users can see it.
 
 use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs, TtlScope};
-use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_core::ids::{HolderName, Metadata, Reason};
 use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver};
@@ -76,10 +75,7 @@ pub(crate) fn holder(
         command_scoped_kind(options, *ttl_ms)?
     } else {
         let requested_ttl = std::mem::replace(ttl_ms, TtlMs::Forever);
-        LeaseKind::Persistent {
-            ttl: persistent_lease_ttl(app, options, requested_ttl)?,
-            is_background,
-        }
+        LeaseKind::Persistent { ttl: persistent_lease_ttl(options, requested_ttl)?, is_background }
     };
     owner.get_or_insert_with(|| name.clone());
     Ok(Some(AsHolder { id, kind, only_if_held: options.held == Some(true) }))
@@ -117,18 +113,9 @@ fn check_prerequisites(options: &wire::Terms) -> Result<(), ApiError> {
 }
 
 /// Returns how a request for a persistent lease changes the TTL of its holder.
-fn persistent_lease_ttl(
-    app: &App,
-    options: &wire::Terms,
-    ttl: TtlMs,
-) -> Result<NewHolderTtl, ApiError> {
-    let only_if_held = options.held == Some(true);
+fn persistent_lease_ttl(options: &wire::Terms, ttl: TtlMs) -> Result<NewHolderTtl, ApiError> {
     let is_for_lock = options.ttl_scope == Some(TtlScope::Lock);
     Ok(match ttl {
-        // Level 6 supports only this case without a TTL.
-        TtlMs::Absent if only_if_held && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) => {
-            NewHolderTtl::Keep
-        }
         TtlMs::Absent => NewHolderTtl::Default,
         TtlMs::Forever if is_for_lock => NewHolderTtl::Exempt,
         TtlMs::Ms(ms) if is_for_lock => NewHolderTtl::AtLeast(HolderTtl::new(ms)?),

@@ -5,13 +5,11 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_core::ids::RequestId;
 use oarlock_core::named::{HolderLease, HolderView, NewHolderTtl, ReleaseHolder, RenewHolder};
 use oarlock_core::outcome::{LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
-use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 
@@ -35,7 +33,7 @@ pub(crate) async fn renew(mut request: ApiRequest) -> Result<Response, ApiError>
     let request_id = request_id(&request, params.request_id.as_deref())?;
 
     // A renewal that sets no TTL is idempotent by itself.
-    let request_id = if ttl == NewHolderTtl::Keep { None } else { request_id };
+    let request_id = (ttl != NewHolderTtl::Keep).then_some(request_id);
     let renew = RenewHolder { holder: holder.clone(), ttl, lock, request_id };
 
     let RpcResponse { now, body } = app.call_leader(typed::renew_holder(renew)).await?;
@@ -74,35 +72,22 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
     // Apply the rate quota, which never rejects the release of a holder that exists.
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
-    // Only the log encoding with a request id has a field for `abandoned`. The node generates an id
-    // if the client has sent none, so `None` means that the cluster is too old to store it.
-    let request_id = request_id(&request, params.request_id.as_deref())?;
-    if params.abandoned && request_id.is_none() {
-        return Err(ServiceError::NotUpgraded.into());
-    }
-
+    let request_id = Some(request_id(&request, params.request_id.as_deref())?);
     let release = ReleaseHolder { holder, lock, only_abandoned: params.abandoned, request_id };
     let (ended, running_commands) = request.app.propose(typed::release_holder(release)).await?.body;
 
-    let mut released = wire::HolderReleased::default();
-    released.holder = params.holder;
-    released.released = ended.iter().map(released_lock).collect();
-    released.running = running_commands;
-    Ok(json_response(&released))
+    Ok(json_response(&wire::HolderReleased {
+        holder: params.holder,
+        released: ended.iter().map(released_lock).collect(),
+        running: running_commands,
+    }))
 }
 
-/// The request id of the client. Without one, the node creates an id if the cluster can store it,
-/// so that the node itself can retry the request after a change of leader.
-fn request_id(request: &ApiRequest, in_body: Option<&str>) -> Result<Option<RequestId>, ApiError> {
-    let service = &request.app.service;
+/// The request id of the client. Without one, the node creates an id, so that the node itself can
+/// retry the request after a change of leader.
+fn request_id(request: &ApiRequest, in_body: Option<&str>) -> Result<RequestId, ApiError> {
     let sent_id = command::request_id(in_body, request.idempotency_key()?)?;
-    let can_store_id = service.is_at_level(LEVEL_OF_HOLDER_RULES);
-
-    // Earlier releases ignored the header here, so it must not make an older cluster reject.
-    if !can_store_id && in_body.is_none() {
-        return Ok(None);
-    }
-    Ok(sent_id.or_else(|| Some(RequestId(service.mint_lease_id().0))))
+    Ok(sent_id.unwrap_or_else(|| RequestId(request.app.service.mint_lease_id().0)))
 }
 
 fn released_lock(ended: &LeaseEnd) -> wire::ReleasedLock {
@@ -114,10 +99,12 @@ fn released_lock(ended: &LeaseEnd) -> wire::ReleasedLock {
 }
 
 fn to_wire(view: &HolderView, now: LeaseTime) -> wire::NamedHolder {
-    let mut holder = wire::NamedHolder::default();
-    holder.holder = view.name.to_string();
-    holder.ttl_ms = view.ttl_ms;
-    holder.remaining_ms = translate::remaining(view.deadline, now);
+    let mut holder = wire::NamedHolder {
+        holder: view.name.to_string(),
+        ttl_ms: view.ttl_ms,
+        remaining_ms: translate::remaining(view.deadline, now),
+        ..wire::NamedHolder::default()
+    };
 
     for HolderLease { grant, role } in &view.leases {
         let frozen_scope = grant.name.frozen().map(str::to_owned);

@@ -169,11 +169,7 @@ fn parse_quota(label: &str, quota: Option<u32>) -> Result<(Resource, Option<u32>
 }
 
 fn wire_change(IdentityChange { name, kind, details }: IdentityChange) -> wire::IdentityChange {
-    let mut change = wire::IdentityChange::default();
-    change.name = name;
-    change.details = details;
-    action_of(kind).clone_into(&mut change.action);
-    change
+    wire::IdentityChange { name, action: action_of(kind).to_owned(), details }
 }
 
 pub(super) fn action_of(kind: ChangeKind) -> &'static str {
@@ -190,14 +186,10 @@ pub(super) fn action_of(kind: ChangeKind) -> &'static str {
 pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     let (report, unreachable) = request.app.service.usage(request.app.caller()).await;
-    let mut response = wire::Usage::default();
-    response.unreachable = unreachable;
+    let mut response = wire::Usage { unreachable, ..wire::Usage::default() };
 
     for (name, usage) in report.identities {
-        let mut identity = wire::IdentityUsage::default();
-        identity.name = name;
-        identity.usage = wire_usage(&usage);
-        response.identities.push(identity);
+        response.identities.push(wire::IdentityUsage { name, usage: wire_usage(&usage) });
     }
 
     for (resource, shared) in report.limits {
@@ -213,9 +205,11 @@ pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
 pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     let caller = request.app.caller();
-    let mut response = wire::WhoAmI::default();
-    response.name = caller.credential_name().map(str::to_owned);
-    response.rights = caller.rights().iter().map(ToString::to_string).collect();
+    let mut response = wire::WhoAmI {
+        name: caller.credential_name().map(str::to_owned),
+        rights: caller.rights().iter().map(ToString::to_string).collect(),
+        ..wire::WhoAmI::default()
+    };
 
     // An anonymous caller has no identity, and therefore no usage. Unlike in `/v1/usage`, the
     // connections and rates are only this node's.
@@ -240,11 +234,12 @@ pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
 fn wire_usage(usage: &BTreeMap<Resource, ResourceUsage>) -> BTreeMap<String, wire::ResourceUsage> {
     let mut entries = BTreeMap::new();
     for (resource, usage) in usage {
-        let mut entry = wire::ResourceUsage::default();
-        entry.used = usage.used;
-        entry.quota = usage.quota.map(u64::from);
-        entry.available = usage.available;
-        entry.rejected = usage.rejected;
+        let entry = wire::ResourceUsage {
+            used: usage.used,
+            quota: usage.quota.map(u64::from),
+            available: usage.available,
+            rejected: usage.rejected,
+        };
         entries.insert(resource.label().to_owned(), entry);
     }
     entries

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use oarlock_client::stream::Why;
 use oarlock_client::wire::{self, WithTerms};
-use oarlock_core::command::{ForceTarget, LEVEL_OF_WAITER_REMOVAL};
+use oarlock_core::command::ForceTarget;
 use oarlock_core::ids::{LockName, Reason, Token};
 use oarlock_core::limits;
 use oarlock_core::outcome::{Grant, Outcome};
@@ -154,9 +154,7 @@ pub(crate) async fn inspect(
     name: LockName,
     is_stale: bool,
 ) -> Result<Vec<u8>, ApiError> {
-    // Until all nodes support this feature level, the leader may not know the query for waiter ids.
-    let has_waiter_ids = app.service.is_at_level(LEVEL_OF_WAITER_REMOVAL);
-    let query = typed::lock_with_waiter_ids(name, WAITERS_SHOWN_MAX, has_waiter_ids);
+    let query = typed::lock_with_waiter_ids(name, WAITERS_SHOWN_MAX);
     let (response, staleness) = app.read(query, is_stale).await?;
     let (view, waiter_ids) = &response.body;
     let now = response.now;
@@ -168,18 +166,18 @@ pub(crate) async fn inspect(
     // The view has no freezes or build numbers, so they come from this node's state, even for a
     // linearizable read.
     let (freezes, granted_build) = app.service.coordination_of(app.caller(), &view.name);
-    let freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
-    let mut inspected = wire::InspectedLock::new(lock, freezes, granted_build);
-    inspected.waiter_ids = waiter_ids.iter().map(ToString::to_string).collect();
-    inspected.waiting_build = app.service.waiting_build(&view.name);
+    lock.freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
+    lock.newest_build = granted_build;
+    lock.waiter_ids = waiter_ids.iter().map(ToString::to_string).collect();
+    lock.waiting_build = app.service.waiting_build(&view.name);
 
     // `closed_until` does not distinguish a minimum hold time from a lock-delay.
-    inspected.in_shortest_hold = app.service.is_in_min_hold(view).await;
+    lock.in_shortest_hold = app.service.is_in_min_hold(view).await;
     if view.closed_until.is_some() {
         let delay_until = app.service.lock_delay_until(&view.name);
-        inspected.lock_delay_ms = translate::remaining(delay_until, now);
+        lock.lock_delay_ms = translate::remaining(delay_until, now);
     }
-    Ok(encode(&inspected))
+    Ok(encode(&lock))
 }
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
@@ -212,7 +210,7 @@ async fn next_page(
     after: Option<String>,
     limit: u32,
     is_stale: bool,
-) -> Result<wire::ListedLocks, ApiError> {
+) -> Result<wire::Locks, ApiError> {
     // Skip the prefixes whose names all sort before the cursor.
     let last_index = prefixes.len().saturating_sub(1);
     let mut index = 0;
@@ -240,21 +238,15 @@ async fn next_page(
         }
 
         let cursor = next.map(|name| hex(name.as_str().as_bytes()));
-        let locks = page.locks.iter().map(|view| translate::lock(view, now)).collect();
-        // The caller fills these in.
-        let visible_prefixes = Vec::new();
-        let mut listed =
-            wire::ListedLocks::new(wire::Locks { locks, cursor, staleness_ms }, visible_prefixes);
 
         // The page does not say whether a lock is closed by a minimum hold time or by a lock-delay,
         // so the lock-delays are looked up separately.
         let delays_ms = app.service.lock_delays_ms(&page.locks, now).await;
-        for (view, delay_ms) in page.locks.iter().zip(delays_ms) {
-            if let Some(delay_ms) = delay_ms {
-                listed.lock_delays_ms.insert(view.name.to_string(), delay_ms);
-            }
-        }
-        return Ok(listed);
+        let listed =
+            |(view, lock_delay_ms)| wire::Lock { lock_delay_ms, ..translate::lock(view, now) };
+        let locks = page.locks.iter().zip(delays_ms).map(listed).collect();
+        // The caller fills in the visible prefixes.
+        return Ok(wire::Locks { locks, cursor, staleness_ms, only: Vec::new() });
     }
 }
 

@@ -3,14 +3,13 @@
 
 use axum::response::Response;
 use oarlock_client::wire::{
-    Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest,
+    Cluster, Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest,
 };
 use oarlock_service::members::{INVITATION_MS_DEFAULT, INVITATION_MS_MAX, INVITATION_MS_MIN};
 use oarlock_service::rpc::messages::{
     MembershipError, MembershipRequest, MembershipResponse, NodeId,
 };
 use oarlock_service::rpc::typed;
-use serde::Serialize;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -18,25 +17,11 @@ use crate::http::wire::error::{ApiError, unexpected};
 use crate::http::wire::{body, problems, translate};
 use crate::net::http::json_response;
 
-/// The response of `GET /v1/members`: the nodes that belong to the cluster.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[cfg_attr(test, schemars(rename = "Members"))]
-pub(crate) struct MembersResponse {
-    #[serde(flatten)]
-    members: Members,
-    /// The members that this node currently cannot reach.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    silent: Option<Vec<u64>>,
-}
-
 pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     let state = request.app.service.node_state();
-    let cluster = translate::cluster(&state);
-    let members = Members { leader_id: cluster.leader_id, members: cluster.members };
-    let silent = translate::unreachable_members(&state.status);
-    Ok(json_response(&MembersResponse { members, silent }))
+    let Cluster { leader_id, members, silent, .. } = translate::cluster(&state);
+    Ok(json_response(&Members { leader_id, members, silent }))
 }
 
 pub(crate) async fn invite(mut request: ApiRequest) -> Result<Response, ApiError> {

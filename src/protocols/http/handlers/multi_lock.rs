@@ -96,7 +96,7 @@ pub(crate) async fn hand_over(mut request: ApiRequest) -> Result<Response, ApiEr
         new_lease_id: app.service.mint_lease_id(),
         lifetime,
         request_id,
-        metadata: command::metadata_of(app, request_id, params.metadata)?,
+        metadata: command::metadata_of(app, params.metadata)?,
         owner: command::owner(app, params.owner.as_deref(), lifetime).await?,
         holder: None,
     };

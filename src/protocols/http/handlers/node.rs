@@ -4,12 +4,9 @@
 use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
-use oarlock_client::wire::{
-    Cluster, Diagnostics, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages,
-};
+use oarlock_client::wire::{Cluster, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages};
 use oarlock_service::rpc::messages::TransferResult;
 use oarlock_service::rpc::typed;
-use serde::Serialize;
 
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
@@ -21,22 +18,6 @@ pub(super) const METRICS_TEXT: &str = "application/openmetrics-text; version=1.0
 /// The generated `OpenAPI` document. A test checks it against the code, and regenerates it if
 /// `OARLOCK_WRITE_OPENAPI` is set.
 const OPENAPI_DOCUMENT: &str = include_str!("../openapi.json");
-
-/// The response of `GET /v1/cluster`: the cluster status as this node sees it, and the members that
-/// it cannot reach.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[cfg_attr(test, schemars(rename = "Cluster"))]
-pub(crate) struct ClusterResponse {
-    #[serde(flatten)]
-    cluster: Cluster,
-    /// The members that this node currently cannot reach.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    silent: Option<Vec<u64>>,
-    /// Absent in releases before 0.5.0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    diagnostics: Option<Diagnostics>,
-}
 
 /// Serves the `OpenAPI` 3.1 document.
 pub(crate) fn openapi() -> impl IntoResponse {
@@ -70,20 +51,15 @@ pub(crate) fn cluster(request: &ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     let state = request.app.service.node_state();
     let status = &state.status;
-    Ok(json_response(&ClusterResponse {
-        cluster: translate::cluster(&state),
-        silent: translate::unreachable_members(status),
-        diagnostics: Some(translate::diagnostics(&request.app.service, status)),
-    }))
+    let diagnostics = Some(translate::diagnostics(&request.app.service, status));
+    Ok(json_response(&Cluster { diagnostics, ..translate::cluster(&state) }))
 }
 
 pub(crate) fn level(request: &ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     let status = request.app.service.status().level;
 
-    let mut level = Level::default();
-    level.level = status.in_use;
-    level.highest = status.known;
+    let mut level = Level { level: status.in_use, highest: status.known, held_by: Vec::new() };
     for (node_id, behaviour_level_max) in status.held_by {
         level.held_by.push(LevelHold { node_id, behaviour_level_max });
     }

@@ -68,20 +68,22 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 }
 
 fn translate_overview(overview: Overview, now: LeaseTime) -> wire::Overview {
-    let mut body = wire::Overview::default();
-    body.held = overview.held_count;
-    body.queues = overview.queue_count;
-    body.waiting = overview.waiter_count;
+    let mut body = wire::Overview {
+        held: overview.held_count,
+        queues: overview.queue_count,
+        waiting: overview.waiter_count,
+        found: overview.match_count,
+        ..wire::Overview::default()
+    };
     if let Some((since, lock, waiter)) = overview.longest_waiter {
         let waiter = wire::Waiter { waiting_ms: now.ms_since(since), ..translate::waiter(&waiter) };
         body.longest = Some(wire::LongestWait::new(lock.to_string(), waiter));
     }
 
-    body.found = overview.match_count;
     for view in &overview.locks {
         let reopens_in_ms = translate::remaining(view.closed_until, now);
         let mut lock = wire::OverviewLock::new(translate::lock(view, now), reopens_in_ms);
-        lock.in_shortest_hold = overview.in_min_hold.contains(&view.name);
+        lock.lock.in_shortest_hold = overview.in_min_hold.contains(&view.name);
         lock.last_run = overview.last_runs.get(&view.name).map(translate_run);
         body.locks.push(lock);
     }

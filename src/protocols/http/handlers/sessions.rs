@@ -26,7 +26,7 @@ pub(crate) async fn open(mut request: ApiRequest) -> Result<Response, ApiError> 
         owner: command::parse_owner(&request.app, &params.owner)?,
         ttl: Ttl::new(params.ttl_ms)?,
         request_id,
-        metadata: command::metadata_of(&request.app, request_id, params.metadata)?,
+        metadata: command::metadata_of(&request.app, params.metadata)?,
     };
 
     let RpcResponse { now, body: info } = request.app.propose(typed::open_session(open)).await?;

@@ -1,10 +1,10 @@
 //! Translates the field `once` of an acquire, and explains why such a start was rejected.
 
 use oarlock_client::wire::{self, ONCE_KEY};
-use oarlock_core::command::{Acquire, JobStart, LEVEL_OF_HOLDER_RULES, Mode};
+use oarlock_core::command::{Acquire, JobStart, Mode};
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Contention, EndReason, TickRun};
-use oarlock_core::time::{LeaseTime, MinHold, Period};
+use oarlock_core::time::{MinHold, Period};
 
 use crate::http::app::App;
 use crate::http::wire::contention;
@@ -13,9 +13,8 @@ use crate::http::wire::error::ApiError;
 /// Makes an acquire the start of a scheduled job, which several machines start and only one runs in
 /// each period (a tick).
 ///
-/// Only exclusive locks record ticks, and only from feature level 7 on. Any other request gets a
-/// minimum hold of nine tenths of the period instead. That keeps out other starts of the same tick,
-/// and ends before the next one.
+/// Only exclusive locks record ticks. Any other request gets a minimum hold of nine tenths of the
+/// period instead. That keeps out other starts of the same tick, and ends before the next one.
 pub(crate) fn schedule(app: &App, acquire: &mut Acquire, once: wire::Once) -> Result<(), ApiError> {
     let period = Period::new(once.period_ms)?;
     // The state machine has separate rules for scheduled jobs and for named holders (`as`), and
@@ -31,24 +30,17 @@ pub(crate) fn schedule(app: &App, acquire: &mut Acquire, once: wire::Once) -> Re
     let can_record_tick = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive)
         && !acquire.is_any()
         && acquire.take_over().is_none();
-    // Unlike `is_at_level`, this leaves the decision to the leader if this node has applied nothing
-    // yet.
-    if can_record_tick && !app.service.is_below_level(LEVEL_OF_HOLDER_RULES) {
+    if can_record_tick {
         let wall_ms = start_time(once, app.service.wall_ms());
         acquire.extras_mut().job_start = Some(JobStart { period, wall_ms });
         return Ok(());
     }
 
-    acquire.extras_mut().options.min_hold.get_or_insert(MinHold::new(cooldown_ms(period))?);
+    acquire.extras_mut().options.min_hold.get_or_insert(MinHold::new(period.ms() / 10 * 9)?);
     if let Ok(marked) = acquire.metadata.with(ONCE_KEY, "true") {
         acquire.metadata = marked;
     }
     Ok(())
-}
-
-/// The minimum hold time that replaces a tick. Clients of earlier releases send the same.
-fn cooldown_ms(period: Period) -> u64 {
-    period.ms() / 10 * 9
 }
 
 /// When the job started. The scheduler fires by the client's clock, so that clock identifies the
@@ -64,13 +56,12 @@ fn start_time(once: wire::Once, node_ms: u64) -> u64 {
 pub(crate) struct ScheduledJob {
     /// The first lock, which names the job. Other jobs may share the remaining locks.
     name: LockName,
-    period: Period,
 }
 
 impl ScheduledJob {
     pub(crate) fn of(acquire: &Acquire) -> Option<Self> {
-        let period = acquire.job_start()?.period;
-        Some(Self { name: acquire.claims().first()?.name.clone(), period })
+        acquire.job_start()?;
+        Some(Self { name: acquire.claims().first()?.name.clone() })
     }
 
     /// Adds to a `lock-held` error whether another run of this job is the cause. The client then
@@ -81,7 +72,6 @@ impl ScheduledJob {
         error: ApiError,
         contention: &Contention,
         is_in_min_hold: bool,
-        now: LeaseTime,
     ) -> ApiError {
         if let Some(run) = app.service.last_tick(&self.name)
             && run.end_reason.is_none()
@@ -93,37 +83,18 @@ impl ScheduledJob {
             return error;
         }
 
-        // Clients of earlier releases record no tick, and set a minimum hold time of 90 % of the
-        // period instead, the cooldown. It either closes the lock after the run, or belongs to a
-        // run that still holds the lock. `is_in_min_hold` is true for any client's minimum hold, so
-        // the cooldown checks must confirm, by a marker or by its length, that a run set it.
-        let is_run = match contention.closed_until {
-            Some(until) => is_in_min_hold && self.is_in_cooldown(app, until.ms_since(now)).await,
-            None => {
-                app.service.running_min_hold_ms(&self.name).is_some_and(|ms| self.is_cooldown(ms))
-            }
-        };
-        if is_run { error.in_shortest_hold() } else { error }
-    }
-
-    /// Whether the minimum hold time that closes the lock for `remaining_ms` more is that of a run.
-    async fn is_in_cooldown(&self, app: &App, remaining_ms: u64) -> bool {
-        let Some(grant) = app.service.latest_grant(&self.name).await else { return false };
-        let run = app.service.last_tick(&self.name);
-        let is_marked = grant.metadata.get(ONCE_KEY).is_some();
-        if is_marked || run.is_some_and(|run| run.token == grant.token) {
-            return true;
+        // `is_in_min_hold` is true for any client's minimum hold, so it must be that of a run.
+        if is_in_min_hold && self.was_last_held_by_run(app).await {
+            return error.in_shortest_hold();
         }
-
-        // Earlier releases leave no mark, so only the length of the minimum hold time remains.
-        let elapsed_ms = app.service.wall_ms().saturating_sub(grant.granted_wall_ms);
-        self.is_cooldown(elapsed_ms.saturating_add(remaining_ms))
+        error
     }
 
-    /// Whether a minimum hold time is that of a run by an earlier release. Only its length tells it
-    /// from that of a manual run. The tolerance is for the clocks of different nodes.
-    fn is_cooldown(&self, min_hold_ms: u64) -> bool {
-        min_hold_ms.abs_diff(cooldown_ms(self.period)) <= self.period.ms() / 20
+    async fn was_last_held_by_run(&self, app: &App) -> bool {
+        let Some(grant) = app.service.latest_grant(&self.name).await else { return false };
+        let has_tick =
+            app.service.last_tick(&self.name).is_some_and(|run| run.token == grant.token);
+        has_tick || grant.metadata.get(ONCE_KEY).is_some()
     }
 }
 

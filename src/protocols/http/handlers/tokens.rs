@@ -3,8 +3,8 @@
 
 use axum::response::Response;
 use oarlock_client::wire::{
-    self, AccessToken, AccessTokenInfo, AccessTokenRevoked, CredentialInfo, CredentialList,
-    CredentialRequest, FirstTokenRequest, IssuedToken,
+    self, AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokenRevoked, AccessTokens,
+    FirstTokenRequest,
 };
 use oarlock_service::gateway::admin::tokens::{
     CredentialKind, NewCredential, TTL_MS_MAX, TTL_MS_MIN,
@@ -15,6 +15,7 @@ use oarlock_service::identity::auth::credential::{
 };
 use oarlock_service::identity::auth::jwt_conditions::JwtConditions;
 use oarlock_service::identity::auth::permission::Permission;
+use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::CredentialError;
 
 use crate::http::app::App;
@@ -29,19 +30,16 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.expect_no_query()?;
     request.app.service.catch_up_if_possible().await;
 
-    let mut response = CredentialList::default();
     let service = &request.app.service;
+    let mut tokens = Vec::new();
     for (credential, expires_in_ms) in service.credentials() {
-        let conditions = credential.jwt_conditions();
-        let jwt = conditions.cloned().map(wire_conditions);
-        let mut entry = CredentialInfo::new(info(&credential, expires_in_ms), jwt);
-        entry.jwt_extension_ms = Some(credential.jwt_extension_ms).filter(|ms| *ms > 0);
         // A credential is open if any user of a public issuer can meet its conditions.
-        entry.open = conditions
+        let open = credential
+            .jwt_conditions()
             .is_some_and(|conditions| service.warn_if_open(&credential.name, conditions).is_some());
-        response.tokens.push(entry);
+        tokens.push(info(&credential, expires_in_ms, open));
     }
-    Ok(json_response(&response))
+    Ok(json_response(&AccessTokens { tokens }))
 }
 
 pub(super) fn wire_conditions(conditions: JwtConditions) -> wire::JwtConditions {
@@ -93,7 +91,7 @@ fn kind_of(
     }
 }
 
-fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo {
+fn info(credential: &Credential, expires_in_ms: Option<u64>, open: bool) -> AccessTokenInfo {
     let Quotas { requests_per_second, waiting, streams, locks, sessions, .. } = credential.quotas;
     AccessTokenInfo {
         token_id: credential.id.clone(),
@@ -106,13 +104,16 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
         streams,
         locks,
         sessions,
+        jwt: credential.jwt_conditions().cloned().map(wire_conditions),
+        jwt_extension_ms: Some(credential.jwt_extension_ms).filter(|ms| *ms > 0),
+        open,
     }
 }
 
 /// `POST /v1/tokens` creates a credential: an access token, or one for a certificate or JWTs.
 pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError> {
-    let CredentialRequest { settings: params, jwt, jwt_extension_ms, .. } = request.json().await?;
-    let kind = kind_of(params.certificate == Some(true), jwt, jwt_extension_ms)
+    let params: AccessTokenRequest = request.json().await?;
+    let kind = kind_of(params.certificate == Some(true), params.jwt, params.jwt_extension_ms)
         .map_err(ApiError::bad_request)?;
 
     // Without `rights`, the credential inherits the stored permissions of its identity (`name`).
@@ -272,13 +273,18 @@ async fn create_credential(
                 resource.label()
             ));
         }
-        // Only the permissions are needed, so the expiry is omitted (`None`).
-        rights = info(&created, None).rights;
+        rights = created.rights.iter().map(ToString::to_string).collect();
     }
 
     let access_token = secret.map(|secret| secret.to_text());
-    let token = AccessToken { token_id, name, access_token, expires_in_ms };
-    Ok(json_response(&IssuedToken::new(token, rights, warnings)))
+    Ok(json_response(&AccessToken {
+        token_id,
+        name,
+        access_token,
+        expires_in_ms,
+        rights,
+        warnings,
+    }))
 }
 
 pub(crate) async fn revoke(mut request: ApiRequest) -> Result<Response, ApiError> {
@@ -307,11 +313,7 @@ impl From<CredentialError> for ApiError {
             CredentialError::TooMany { limit } => {
                 Self::full(problems::ACCESS_TOKENS_FULL, "access tokens", limit)
             }
-            CredentialError::NotUpgraded => problems::NOT_UPGRADED.error(
-                "the `backup` permission is not available yet: a member is unreachable, runs an \
-                 older release, or pins the feature level; upgrade all nodes and remove \
-                 `behaviour_level_max`",
-            ),
+            CredentialError::NotUpgraded => ServiceError::NotUpgraded.into(),
             CredentialError::Invalid(reason) => Self::bad_request(reason),
             CredentialError::IssuerInUse(ids) => problems::ISSUER_IN_USE.error(format!(
                 "credentials still use this issuer; revoke them first: {}",

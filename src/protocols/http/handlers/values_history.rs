@@ -2,7 +2,6 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::feature_level::LEVEL_OF_ARCHIVED_RUNS;
 use oarlock_core::ids::{Token, Value};
 use oarlock_core::limits;
 use oarlock_core::query::recent_grants::HistoryScope;
@@ -16,12 +15,10 @@ use crate::http::wire::query::Parameters;
 use crate::http::wire::{grant_list, name, problems, translate};
 use crate::net::http::{json_response, rfc3339};
 
-/// The notes state the limits of the history, because older grants may be missing.
+/// States the limits of the history, because older grants may be missing.
 const NOTE: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across all locks, \
                     plus the last run and the last success of about 120,000 locks, and up to 16 \
                     older grants of each of 1,024 locks";
-const NOTE_BELOW_LEVEL_9: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across \
-                                  all locks, plus up to 16 older grants of each of 1,024 locks";
 
 pub(crate) async fn value(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
@@ -81,12 +78,11 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
         page.grants.retain(|grant| holder_fields::belongs_to(&grant.metadata, holder));
     }
 
-    let archives_runs = request.app.service.is_at_level(LEVEL_OF_ARCHIVED_RUNS);
     let body = wire::History {
         lock: lock.to_string(),
         grants: Vec::new(),
         next: page.next.map(|token| token.0),
-        note: if archives_runs { NOTE } else { NOTE_BELOW_LEVEL_9 }.to_owned(),
+        note: NOTE.to_owned(),
     };
     Ok(grant_list::response(&wire::Aged { body, staleness_ms }, page.grants))
 }

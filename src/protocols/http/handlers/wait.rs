@@ -70,8 +70,7 @@ pub(crate) struct QueuedEvent {
     #[serde(flatten)]
     pub(crate) place: Place,
     lease_id: String,
-    /// Sent even if empty, so that a client can distinguish "no freezes" from an older node that
-    /// omits the field.
+    /// Sent even if empty.
     freezes: Vec<Freeze>,
 }
 

@@ -6,7 +6,7 @@ use oarlock_service::Options;
 use oarlock_service::restore::record_replaced_cluster;
 use tokio::io::AsyncWriteExt as _;
 
-use super::connections::{closed, read_response, start_server};
+use super::connections::{closed, post, read_response, start_server};
 use super::half_closed::TAKE;
 use super::multiplexed::{read_responses, upgrade, upgrade_with};
 use super::{Node, TestResponse};
@@ -105,6 +105,26 @@ async fn restored_cluster_accepts_and_confirms_id_of_ancestor() {
 }
 
 #[tokio::test]
+async fn restored_cluster_lists_ancestors_if_gateway_drops_id_of_request() {
+    let server = start_server(Limits::default()).await;
+    server.node.solo.restore_with(|machine| {
+        record_replaced_cluster(machine, 0xab);
+        record_replaced_cluster(machine, 2);
+    });
+    let list = format!("{:032x},{ANCESTOR}", 2);
+    assert_eq!(acquire_for(&server.node, &[]).await.headers["oarlock-restored-from"], list);
+    assert_eq!(
+        acquire_for(&server.node, &[ANCESTOR]).await.headers["oarlock-restored-from"],
+        ANCESTOR
+    );
+
+    let mut fast_path = server.connect().await;
+    fast_path.write_all(post("/v1/locks/b", TAKE).as_bytes()).await.expect("the write succeeds");
+    let (head, _) = read_response(&mut fast_path).await;
+    assert!(head.contains(&format!("\r\noarlock-restored-from: {list}\r\n")), "{head}");
+}
+
+#[tokio::test]
 async fn node_without_state_neither_accepts_nor_disowns_unknown_cluster_id() {
     let response = acquire_for(&Node::new(), &[ANCESTOR]).await;
     response.expect_error(503, "not-ready");
@@ -153,7 +173,7 @@ async fn multiplexed_connection_sends_cluster_id_and_rejects_foreign_one() {
     for id in [OWN, ANCESTOR, ""] {
         let head = upgrade_with(&mut server.connect().await, &raw_upgrade_for(id)).await;
         assert!(head.contains(&format!("\r\noarlock-cluster: {OWN}\r\n")), "{head}");
-        assert_eq!(head.contains(&format!("oarlock-restored-from: {ANCESTOR}")), id == ANCESTOR);
+        assert!(head.contains(&format!("\r\noarlock-restored-from: {ANCESTOR}\r\n")), "{head}");
     }
 
     let mut stream = server.connect().await;

@@ -357,35 +357,3 @@ async fn history_can_be_limited_to_one_holder() {
     let grants = node.get("/v1/history/a?as=run+17").await.ok()["grants"].clone();
     assert_eq!((&grants[0]["owner"], &grants[1]), (&json!("run 17"), &Value::Null));
 }
-
-#[tokio::test(start_paused = true)]
-async fn cluster_at_level_6_degrades_or_rejects_newer_requests() {
-    let node = Node::new();
-    node.solo.pin_level(6);
-    node.post("/v1/locks/a", r#"{"as":"run 17","ttl_ms":86400000}"#).await.ok();
-    node.post("/v1/locks/a", r#"{"as":"run 17","held":true}"#).await.ok();
-    let inherited = r#"{"as":"run 17","inside":true,"inherited":true,"ttl_ms":5000}"#;
-    let with_id = r#"{"as":"run 17","request_id":"0f8fad5b-d9cb-469f-a165-70867728950e"}"#;
-    for (path, body) in [
-        ("/v1/locks/a", inherited),
-        ("/v1/locks/a?dry_run=true", inherited),
-        ("/v1/locks/b", NAME),
-        ("/v1/locks/b", r#"{"as":"run 17","ttl_ms":null,"ttl_scope":"lock"}"#),
-        ("/v1/holders/release", with_id),
-        ("/v1/holders/release", r#"{"as":"run 17","abandoned":true}"#),
-    ] {
-        node.post(path, body).await.expect_error(503, "not-upgraded");
-    }
-
-    let began = tokio::time::Instant::now();
-    let patient = r#"{"owner":"ben","ttl_ms":5000,"wait_ms":7200000}"#;
-    node.post("/v1/locks/a", patient).await.expect_error(409, "wait-timeout");
-    assert_eq!(began.elapsed().as_secs(), 3_600);
-
-    let start = r#"{"owner":"ben","ttl_ms":5000,"once":{"period_ms":60000}}"#;
-    let lease = node.post("/v1/locks/job", start).await.ok();
-    node.delete(&format!("/v1/leases/{}", text(&lease["lease_id"]))).await.ok();
-    let skipped = node.post("/v1/locks/job", start).await.expect_error(409, "lock-held");
-    assert_eq!(skipped["in_shortest_hold"], true, "{skipped}");
-    assert_eq!(node.post("/v1/holders/release", NAME).await.ok()["released"][0]["lock"], "a");
-}

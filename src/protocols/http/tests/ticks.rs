@@ -7,8 +7,8 @@ use super::holders::{seconds, text};
 
 const START: &str = r#"{"owner":"host-1","ttl_ms":5000,"once":{"period_ms":60000}}"#;
 const RERUN: &str = r#"{"owner":"anna","ttl_ms":5000}"#;
-/// The same start from a client of an earlier release.
-const OLDER_START: &str = r#"{"owner":"host-2","ttl_ms":5000,"min_hold_ms":54000}"#;
+/// A manual run whose minimum hold time is as long as that of a shared start.
+const LONG_RERUN: &str = r#"{"owner":"host-2","ttl_ms":5000,"min_hold_ms":54000}"#;
 
 async fn release(node: &Node, lease: &Value) {
     node.delete(&format!("/v1/leases/{}", text(&lease["lease_id"]))).await.ok();
@@ -54,14 +54,14 @@ async fn held_lock_names_previous_tick_only_while_that_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_of_both_releases_skip_each_others_tick() {
+async fn minimum_hold_of_manual_run_is_not_taken_for_tick() {
     let node = Node::new();
-    for (path, first, second) in
-        [("/v1/locks/a", START, OLDER_START), ("/v1/locks/b", OLDER_START, START)]
-    {
-        release(&node, &node.post(path, first).await.ok()).await;
-        let skipped = node.post(path, second).await.expect_error(409, "lock-held");
-        assert_eq!(skipped["in_shortest_hold"], true, "{skipped}");
+    let lease = node.post("/v1/locks/job", LONG_RERUN).await.ok();
+    let while_held = node.post("/v1/locks/job", START).await.expect_error(409, "lock-held");
+    release(&node, &lease).await;
+    let afterwards = node.post("/v1/locks/job", START).await.expect_error(409, "lock-held");
+    for rejected in [while_held, afterwards] {
+        assert_eq!(rejected["in_shortest_hold"], Value::Null, "{rejected}");
     }
 }
 
@@ -116,19 +116,6 @@ async fn only_first_lock_names_scheduled_job() {
 
     start("report").await.ok();
     assert_eq!(start("report").await.expect_error(409, "tick-done")["lock"], "report");
-}
-
-#[tokio::test(start_paused = true)]
-async fn minimum_hold_of_manual_run_is_not_taken_for_tick() {
-    let node = Node::new();
-    let manual = r#"{"owner":"anna","ttl_ms":5000,"min_hold_ms":20000}"#;
-    let lease = node.post("/v1/locks/job", manual).await.ok();
-    let blocked = node.post("/v1/locks/job", START).await.expect_error(409, "lock-held");
-    assert_eq!(blocked["in_shortest_hold"], Value::Null, "{blocked}");
-
-    release(&node, &lease).await;
-    let blocked = node.post("/v1/locks/job", START).await.expect_error(409, "lock-held");
-    assert_eq!(blocked["in_shortest_hold"], Value::Null, "{blocked}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,7 @@ pub(crate) struct ContentionContext {
     pub(crate) loss: Option<PastGrant>,
     /// Whether the lock is unavailable because of a minimum hold time.
     pub(crate) has_minimum: bool,
-    /// Whether the lock records a lock-delay, which it does from feature level 7 on.
+    /// Whether the lock records a lock-delay.
     pub(crate) has_delay: bool,
     /// Whether the first holder's lease is a reservation, which needs no renewals.
     pub(crate) is_reserved: bool,
@@ -165,7 +165,7 @@ fn describe_delay(context: &ContentionContext, ms: u64) -> String {
         return format!("in lock-delay for {remaining} more ({})", describe_loss(grant, end));
     }
 
-    // Below feature level 7, the lock does not record a lock-delay, so the cause may be unknown.
+    // The cause is unknown if this node lags behind the leader.
     let state = if context.has_minimum {
         "its minimum hold time"
     } else if context.has_delay {

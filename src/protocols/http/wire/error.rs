@@ -9,13 +9,12 @@ use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
 use oarlock_client::stream::Why;
-use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem, ProblemExtensions};
+use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem};
 use oarlock_core::ids::ValidationError;
 use oarlock_service::Service;
 use oarlock_service::identity::workload::rejection::Recovery;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_text::escape::escape_line;
-use serde::Serialize;
 
 use super::problems::{self, ProblemKind};
 use crate::net::http::{encode, typed_response};
@@ -31,30 +30,15 @@ pub(crate) struct ApiError(Box<ErrorParts>);
 /// and whether to close the connection.
 #[derive(Debug)]
 struct ErrorParts {
-    problem: ProblemBody,
+    problem: Problem,
     sends_retry_after: bool,
     closes_connection: bool,
 }
 
-/// The `application/problem+json` body of an HTTP API error: the common fields, and the extensions
-/// for the specific error.
-#[derive(Debug, Clone, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[cfg_attr(test, schemars(rename = "Problem"))]
-pub(crate) struct ProblemBody {
-    #[serde(flatten)]
-    problem: Problem,
-    #[serde(flatten)]
-    extensions: ProblemExtensions,
-}
-
-impl ProblemBody {
-    /// Whether a client could respond to this error with an older form of its request. It needs the
-    /// cluster's feature level to tell an old cluster from an invalid request.
-    fn needs_feature_level(&self) -> bool {
-        let kinds = [problems::BAD_REQUEST.name, problems::NOT_UPGRADED.name];
-        kinds.contains(&self.problem.kind.as_str())
-    }
+/// Whether an error reports the cluster's feature level. Without it, a client of release 0.6.0 sends
+/// an invalid request again in an older form, for example without its holder name.
+fn needs_feature_level(problem: &Problem) -> bool {
+    [problems::BAD_REQUEST.name, problems::NOT_UPGRADED.name].contains(&problem.kind.as_str())
 }
 
 impl ProblemKind {
@@ -62,15 +46,14 @@ impl ProblemKind {
     /// so it may quote the text of any client.
     pub(crate) fn error(self, detail: impl Into<String>) -> ApiError {
         let detail = escape_line(&detail.into());
-        let problem = Problem::new(self.name, self.title, self.status, detail);
-        let mut body = ProblemBody { problem, extensions: ProblemExtensions::default() };
+        let mut problem = Problem::new(self.name, self.title, self.status, detail);
 
-        // Without the field, a client would assume an older node, and search `detail` for phrases.
+        // Without the field, a client of release 0.6.0 searches `detail` for phrases.
         if [problems::UNAUTHENTICATED, problems::JWT_UNDECIDED].contains(&self) {
-            body.extensions.auth_error = Some("other".to_owned());
+            problem.auth_error = Some("other".to_owned());
         }
         ApiError(Box::new(ErrorParts {
-            problem: body,
+            problem,
             sends_retry_after: self.is_temporary(),
             closes_connection: false,
         }))
@@ -93,11 +76,11 @@ impl ApiError {
     }
 
     pub(crate) fn status(&self) -> u16 {
-        self.0.problem.problem.status
+        self.0.problem.status
     }
 
     /// Returns the problem document.
-    pub(crate) fn problem(&self) -> &ProblemBody {
+    pub(crate) fn problem(&self) -> &Problem {
         &self.0.problem
     }
 
@@ -109,7 +92,7 @@ impl ApiError {
 
     /// Sets further fields of the problem document.
     pub(crate) fn with(mut self, set: impl FnOnce(&mut Problem)) -> Self {
-        set(&mut self.0.problem.problem);
+        set(&mut self.0.problem);
         self
     }
 
@@ -125,19 +108,19 @@ impl ApiError {
 
     /// Adds the freezes that cover the lock.
     pub(crate) fn with_freezes(mut self, freezes: Vec<Freeze>) -> Self {
-        self.0.problem.extensions.freezes = freezes;
+        self.0.problem.freezes = freezes;
         self
     }
 
     /// Adds the requested locks that are frozen or kept after a failure.
     pub(crate) fn with_frozen_or_kept(mut self, locks: Vec<String>) -> Self {
-        self.0.problem.extensions.frozen_or_kept = locks;
+        self.0.problem.frozen_or_kept = locks;
         self
     }
 
     /// Adds the newer build that supersedes the request.
     pub(crate) fn with_newer_build(mut self, build: u64) -> Self {
-        self.0.problem.extensions.newer_build = Some(build);
+        self.0.problem.newer_build = Some(build);
         self
     }
 
@@ -154,52 +137,52 @@ impl ApiError {
 
     /// Adds the operator's reason for a force release, as a field and to `detail`.
     pub(crate) fn with_force_reason(mut self, reason: &str) -> Self {
-        self.0.problem.extensions.reason = Some(reason.to_owned());
+        self.0.problem.reason = Some(reason.to_owned());
         self.with_reason(reason)
     }
 
     /// Reports that the lock is unavailable because of a minimum hold time. The client can conclude
     /// that the last holder has completed its work.
     pub(crate) fn in_shortest_hold(mut self) -> Self {
-        self.0.problem.extensions.in_shortest_hold = true;
+        self.0.problem.in_shortest_hold = true;
         self
     }
 
     /// Reports that the node is not ready because it belongs to no running cluster yet.
     pub(crate) fn while_starting(mut self) -> Self {
-        self.0.problem.extensions.starting = true;
+        self.0.problem.starting = true;
         self
     }
 
     /// Adds the cluster's feature level, if this type of error has that field.
     pub(crate) fn with_feature_level(mut self, service: &Service) -> Self {
-        if self.0.problem.needs_feature_level() {
-            self.0.problem.extensions.feature_level = Some(service.feature_level());
+        if needs_feature_level(&self.0.problem) {
+            self.0.problem.feature_level = Some(service.feature_level());
         }
         self
     }
 
     /// Marks a rejection as one that waiting lifts. `Retry-After` cannot serve as the marker,
-    /// because released nodes send it with every 429.
+    /// because it is sent with every 429.
     fn with_retry_after(mut self, retry_after_ms: Option<u64>) -> Self {
-        self.0.problem.extensions.retry_after_ms = retry_after_ms;
+        self.0.problem.retry_after_ms = retry_after_ms;
         self
     }
 
     /// Tells the client how it can recover from the rejection of its JWT, if it can.
     fn with_recovery(mut self, recovery: Option<Recovery>) -> Self {
         let auth_error = match recovery {
-            Some(Recovery::NewJwt) => ProblemExtensions::JWT_EXPIRED,
-            Some(Recovery::AwaitKey) => ProblemExtensions::JWT_KEY_PENDING,
+            Some(Recovery::NewJwt) => Problem::JWT_EXPIRED,
+            Some(Recovery::AwaitKey) => Problem::JWT_KEY_PENDING,
             None => return self,
         };
-        self.0.problem.extensions.auth_error = Some(auth_error.to_owned());
+        self.0.problem.auth_error = Some(auth_error.to_owned());
         self
     }
 
     /// Returns the `type` and the `detail`.
     pub(crate) fn kind_and_detail(&self) -> (&str, &str) {
-        let Problem { kind, detail, .. } = &self.0.problem.problem;
+        let Problem { kind, detail, .. } = &self.0.problem;
         (kind, detail)
     }
 
@@ -257,8 +240,8 @@ impl IntoResponse for ApiError {
     /// Encodes the error as `application/problem+json`, with the headers that it implies.
     fn into_response(self) -> Response {
         let ErrorParts { problem, sends_retry_after, closes_connection } = *self.0;
-        let status = StatusCode::from_u16(problem.problem.status)
-            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let status =
+            StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = typed_response(status, "application/problem+json", encode(&problem));
 
         let headers = response.headers_mut();
@@ -273,7 +256,7 @@ impl IntoResponse for ApiError {
         }
 
         // `add_feature_level` completes the document, because the service is not available here.
-        if problem.needs_feature_level() {
+        if needs_feature_level(&problem) {
             response.extensions_mut().insert(problem);
         }
         response
@@ -285,8 +268,8 @@ impl IntoResponse for ApiError {
 /// axum converts a handler's error without access to the service. The conversion therefore attaches
 /// the problem document to the response, and this function encodes it again.
 pub(crate) fn add_feature_level(service: &Service, response: &mut Response) {
-    let Some(mut problem) = response.extensions_mut().remove::<ProblemBody>() else { return };
-    problem.extensions.feature_level = Some(service.feature_level());
+    let Some(mut problem) = response.extensions_mut().remove::<Problem>() else { return };
+    problem.feature_level = Some(service.feature_level());
     *response.body_mut() = encode(&problem).into();
 }
 

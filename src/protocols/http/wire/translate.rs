@@ -54,13 +54,13 @@ pub(crate) fn metadata(metadata: &Metadata) -> wire::Metadata {
 
 /// The run of a tick as clients see it.
 pub(crate) fn tick(run: &TickRun) -> wire::Tick {
-    let mut tick = wire::Tick::default();
-    tick.owner = run.owner.to_string();
-    tick.token = run.token.0;
-    tick.started = rfc3339(run.started_wall_ms);
-    tick.running = run.end_reason.is_none();
-    tick.how = run.end_reason.map(|end_reason| labels::lease_end(end_reason).to_owned());
-    tick
+    wire::Tick {
+        owner: run.owner.to_string(),
+        token: run.token.0,
+        started: rfc3339(run.started_wall_ms),
+        running: run.end_reason.is_none(),
+        how: run.end_reason.map(|end_reason| labels::lease_end(end_reason).to_owned()),
+    }
 }
 
 /// Formats a holder or waiter for display: its owner, and its holder name if it has one.
@@ -158,9 +158,8 @@ pub(crate) fn lock(view: &LockView, now: LeaseTime) -> wire::Lock {
         last_token: view.last_token.map(|token| token.0),
         token_ceiling: view.token_ceiling.0,
         revision: view.revision.map(|revision| revision.0),
-        why: None,
         value,
-        staleness_ms: None,
+        ..wire::Lock::default()
     }
 }
 
@@ -203,11 +202,13 @@ pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
         snapshot_index: status.snapshot_index,
         quorum_age_ms: status.quorum_age.map(ms),
         ready: state.ready,
+        silent: unreachable_members(status),
+        diagnostics: None,
     }
 }
 
 /// Returns the other members that this node cannot reach, or `None` if it does not know.
-pub(crate) fn unreachable_members(status: &ClusterStatus) -> Option<Vec<u64>> {
+fn unreachable_members(status: &ClusterStatus) -> Option<Vec<u64>> {
     let reachable = status.answering.as_ref()?;
     let ids = status.members.iter().map(|member| member.id);
     Some(ids.filter(|id| *id != status.node_id && !reachable.contains(id)).collect())
@@ -215,36 +216,33 @@ pub(crate) fn unreachable_members(status: &ClusterStatus) -> Option<Vec<u64>> {
 
 pub(crate) fn diagnostics(service: &Service, status: &ClusterStatus) -> wire::Diagnostics {
     let raft = service.raft_diagnostics();
-    let mut diagnostics = wire::Diagnostics::default();
-    diagnostics.node_id = status.node_id;
-    diagnostics.links = raft.links.into_iter().map(link).collect();
-    diagnostics.comparisons = status.comparisons.as_deref().map(comparisons);
-    diagnostics.recent_elections = raft.recent_elections;
-    diagnostics.disk_hung = raft.is_disk_hung;
-    diagnostics.recent_pauses = service.recent_pauses();
-    diagnostics.election_timeout_min_ms = ms(raft.election_timeout_min);
-    diagnostics.election_timeout_max_ms = ms(raft.election_timeout_max);
-    diagnostics
+    wire::Diagnostics {
+        node_id: status.node_id,
+        links: raft.links.into_iter().map(link).collect(),
+        comparisons: status.comparisons.as_deref().map(comparisons),
+        recent_elections: raft.recent_elections,
+        disk_hung: raft.is_disk_hung,
+        recent_pauses: service.recent_pauses(),
+        election_timeout_min_ms: ms(raft.election_timeout_min),
+        election_timeout_max_ms: ms(raft.election_timeout_max),
+    }
 }
 
 fn link(observed: Link) -> wire::Link {
-    let mut link = wire::Link::default();
-    link.node_id = observed.node_id;
-    link.has_contact = observed.has_contact;
-    link.round_trips_ms = observed.round_trips.into_iter().map(ms).collect();
-    link
+    wire::Link {
+        node_id: observed.node_id,
+        has_contact: observed.has_contact,
+        round_trips_ms: observed.round_trips.into_iter().map(ms).collect(),
+    }
 }
 
 fn comparisons(voters: &[Comparison]) -> Vec<wire::Comparison> {
-    let mut comparisons = Vec::with_capacity(voters.len());
-    for voter in voters {
-        let mut comparison = wire::Comparison::default();
-        comparison.node_id = voter.node_id;
-        comparison.age_ms = voter.age.map(ms);
-        comparison.differs = voter.differs;
-        comparisons.push(comparison);
-    }
-    comparisons
+    let comparison = |voter: &Comparison| wire::Comparison {
+        node_id: voter.node_id,
+        age_ms: voter.age.map(ms),
+        differs: voter.differs,
+    };
+    voters.iter().map(comparison).collect()
 }
 
 pub(crate) fn value(lock: &str, info: &ValueInfo, is_current: bool) -> wire::Value {

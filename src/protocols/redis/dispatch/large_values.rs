@@ -160,7 +160,7 @@ impl Upload {
             commit.push(txn_op(name, Precondition::Held, persist));
         }
 
-        // The commit deletes the previous value. Older releases reuse slots, so one of theirs may
+        // The commit deletes the previous value. Older releases reused slots, so one of theirs may
         // belong to another value by then, and is left to the sweep.
         if let Some(replaced) = replaced
             && replaced.has_unique_slot()

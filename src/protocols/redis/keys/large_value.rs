@@ -22,7 +22,7 @@ pub(crate) const LARGE_VALUE_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) const SLOT_PREFIX: &str = "redis/parts/";
 /// Data bytes per chunk. Each chunk starts with the 32-digit id of its value.
 pub(crate) const CHUNK_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
-/// Nodes of older releases use and reuse the slots below this number.
+/// Older releases used and reused the slots below this number.
 const REUSED_SLOTS: u64 = 128;
 
 /// The stored reference from a key to the slot that holds its large value.

@@ -252,8 +252,7 @@ pub(crate) fn put_all(
     ops.retain(|op| later_names.insert(op.name.clone()));
     ops.reverse();
 
-    // The command is atomic, so it must fit into one transaction. This is the highest limit: a
-    // cluster below feature level 5 allows fewer keys.
+    // The command is atomic, so it must fit into one transaction.
     if ops.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
         return Err(Reply::Rejected(format!(
             "ERR a command can use at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys"

@@ -110,12 +110,6 @@ async fn batched_commands_get_individual_outcomes() {
     let node = Node::start(2).await;
     let seen = calls(&node);
     let peers = peers(&node);
-    assert_eq!(
-        peers.forward(2, None, release(0)).await,
-        Ok(done(1)),
-        "the peer's build is not known yet"
-    );
-    peers.local.levels.announced(2, 3);
     let leases = (0..140).chain([REJECTED, QUEUED, EXPIRED]);
     let results = join_all(leases.map(|lease| peers.forward(2, None, release(lease)))).await;
     assert_eq!(results[0], Ok(done(64)));
@@ -126,7 +120,7 @@ async fn batched_commands_get_individual_outcomes() {
     assert!(in_doubt, "the lock was held for a moment: {:?}", results[142]);
     let mut counts: Vec<usize> = lock(&seen).iter().map(|(_, count)| *count).collect();
     counts.sort_unstable();
-    assert_eq!(counts, [1, 1, 15, 64, 64]);
+    assert_eq!(counts, [1, 15, 64, 64]);
 }
 
 /// An acquire of this many locks, with the form of a list even for one.
@@ -143,15 +137,11 @@ fn acquire_list(locks: u128, has_option: bool) -> RpcRequest {
     RpcRequest::Propose(list.into())
 }
 
-/// Forwards the requests together to a leader of this level, and returns the sizes of its RPCs.
-async fn batch_sizes(level: u16, requests: Vec<RpcRequest>) -> Vec<usize> {
+/// Forwards the requests together to a leader, and returns the sizes of its RPCs.
+async fn batch_sizes(requests: Vec<RpcRequest>) -> Vec<usize> {
     let node = Node::start(2).await;
     let seen = calls(&node);
     let peers = peers(&node);
-    peers.forward(2, None, release(0)).await.expect("the request is forwarded");
-    peers.local.levels.announced(2, level);
-    lock(&seen).clear();
-
     join_all(requests.into_iter().map(|request| peers.forward(2, None, request))).await;
     let mut sizes: Vec<usize> = lock(&seen).iter().map(|(_, count)| *count).collect();
     sizes.sort_unstable();
@@ -159,22 +149,21 @@ async fn batch_sizes(level: u16, requests: Vec<RpcRequest>) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn acquire_with_option_is_batched_if_leader_checks_it_there() {
-    let forms = || vec![acquire(1), acquire_list(1, false), acquire_list(1, true)];
-    assert_eq!(batch_sizes(7, forms()).await, [1, 2]);
-    assert_eq!(batch_sizes(8, forms()).await, [3]);
+async fn acquire_with_option_is_batched() {
+    let forms = vec![acquire(1), acquire_list(1, false), acquire_list(1, true)];
+    assert_eq!(batch_sizes(forms).await, [3]);
 }
 
 #[tokio::test]
 async fn batch_of_acquires_is_limited_by_their_locks() {
     let requests = (0..11).map(|_| acquire_list(8, false)).collect();
-    assert_eq!(batch_sizes(8, requests).await, [3, 8]);
+    assert_eq!(batch_sizes(requests).await, [3, 8]);
 }
 
 #[tokio::test]
 async fn large_acquires_are_not_batched() {
     let requests = (0..3).map(|_| acquire_list(9, false)).collect();
-    assert_eq!(batch_sizes(8, requests).await, [1, 1, 1]);
+    assert_eq!(batch_sizes(requests).await, [1, 1, 1]);
 }
 
 #[tokio::test]
@@ -182,7 +171,6 @@ async fn batches_are_split_by_credential_and_denied_batch_is_retried_singly() {
     let node = Node::start(2).await;
     let seen = calls(&node);
     let peers = peers(&node);
-    peers.local.levels.announced(2, 3);
     let by = ["one", "denied", "one", "denied"];
     let forward = |(lease, by): (u128, &str)| peers.forward(2, Some(by.to_owned()), release(lease));
     let results = join_all((0..).zip(by).map(forward)).await;
@@ -198,7 +186,6 @@ async fn disconnected_client_drops_only_its_acquire_from_batch() {
     let node = Node::start(2).await;
     let seen = calls(&node);
     let peers = peers(&node);
-    peers.local.levels.announced(2, 3);
     // A release is sent although its client has disconnected.
     let calls = [acquire(0), release(1), acquire(2), acquire(3)];
     let mut all: Vec<_> =
@@ -227,7 +214,6 @@ async fn batch_is_cancelled_when_all_clients_disconnect() {
     };
     assert!(node.handlers.call.set(Box::new(handler)).is_ok());
     let peers = peers(&node);
-    peers.local.levels.announced(2, 3);
     let clients = tokio::spawn({
         let peers = Arc::clone(&peers);
         async move { join_all((0..3).map(|lease| peers.forward(2, None, acquire(lease)))).await }

@@ -175,14 +175,15 @@ async fn request_above_peer_feature_level_is_not_sent() {
     let node = Node::start(2).await;
     let (_permits, _seeing) = serve_calls(&node);
     let peers = peers(&node);
-    let newer = || peers.forward(2, None, RpcRequest::Read(Query::Keys(Vec::new())));
+    peers.local.levels.pretend_min(1);
+    let transaction =
+        oarlock_core::command::Txn { ops: Vec::new(), messages: Vec::new(), holder: None };
+    let request = RpcRequest::LatchedTxn { latch_id: None, command: transaction.into() };
+    let newer = || peers.forward(2, None, request.clone());
     let unknown_level = newer().await;
     assert!(matches!(unknown_level, Err(ForwardError::NotSent(_))), "{unknown_level:?}");
     peers.local.levels.announced(2, 2);
-    let Err(ForwardError::Remote(ServiceError::Overloaded(why))) = newer().await else {
-        panic!("the call was sent to an older build");
-    };
-    assert!(why.contains("upgrade all nodes"), "{why}");
+    assert_eq!(newer().await, Err(ForwardError::Remote(ServiceError::NotUpgraded)));
     peers.local.levels.announced(2, 3);
     assert_eq!(
         newer().await,

@@ -150,7 +150,9 @@ fn requests_match_golden_bytes() {
     let frame = wire::request(5, &Request::Ping);
     assert_eq!(hex(&frame), "01710900000005000000000000000bf1d666db");
     let commands = vec![(LeaseTime(5), Command::from(Operation::DetachAll))];
-    let proposal = Proposal::new(Entry { level: 1, wall_ms: 250, commands });
+    // A leader replicates the plain entries of an old log unchanged.
+    let plain = codec::encode(&Entry { level: 1, wall_ms: 250, commands });
+    let proposal: Proposal = codec::decode(&plain).expect("the entry decodes");
     let entry = |index, payload| LogEntry { log_id: log_id(index), payload };
     let mut appended = append(8);
     appended.leader_commit = Some(log_id(7));

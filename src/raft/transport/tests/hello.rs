@@ -304,7 +304,6 @@ impl OwnDisk for ChangingDisk {
     }
 }
 
-/// Release 0.3.0 can announce an uncommitted entry as committed, for the duration of one sync.
 #[tokio::test]
 async fn divergence_alarm_ends_on_both_sides_with_its_evidence() {
     let committed = |id| DurableState { vote: None, last: Some(id), committed: Some(id) };

@@ -234,7 +234,6 @@ async fn heartbeat_to_distant_region_is_acknowledged() {
     // The membership has another address than the configuration, so there are two to try.
     let channels = peers.upsert(2, "moved:1", 0);
     channels.control.connection().await.expect("each step has its own timeout");
-    assert!(!channels.control.accepts_reverse(), "the welcome is that of an older release");
 
     let mut network = factory(peers).new_heartbeat_client(2, &member(2)).await;
     let response = network.append_entries(append(1), RPCOption::new(Duration::from_millis(100)));

@@ -7,7 +7,7 @@ use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::{LogId, Vote};
 
-use super::{DurableMark, HelloState, rule};
+use super::DurableMark;
 
 /// The state that a follower confirms by accepting one append.
 #[derive(Debug, Clone, Copy)]
@@ -26,8 +26,6 @@ struct Peer {
     durable: DurableMark,
     /// The latest entry that the peer acknowledged, committed or not.
     last: Option<LogId>,
-    /// The process that last passed [`PeerMemory::check_new_process`].
-    checked_process: Option<u64>,
 }
 
 /// A lower bound on the durable state of each peer. It is kept in memory only.
@@ -63,25 +61,6 @@ impl PeerMemory {
             Some(peer) => peer.lower_bound(committed),
             None => DurableMark::default(),
         }
-    }
-
-    /// Fails if the hello of a new process shows less than earlier processes acknowledged.
-    ///
-    /// Further hellos of the same process are not checked. They can be overtaken by
-    /// acknowledgements on its other connections, and would then look stale.
-    pub(super) fn check_new_process(
-        &self,
-        id: NodeId,
-        state: HelloState,
-        committed: Option<LogId>,
-    ) -> Result<(), String> {
-        let mut peers = lock(&self.0);
-        let peer = peers.entry(id).or_default();
-        if peer.checked_process != Some(state.process) {
-            rule::check_not_behind(id, peer.lower_bound(committed), state.vote, state.last)?;
-            peer.checked_process = Some(state.process);
-        }
-        Ok(())
     }
 }
 

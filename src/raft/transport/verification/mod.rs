@@ -172,8 +172,8 @@ impl ProcessVerifier {
         let mut incarnations = self.processes.confirmed();
         incarnations.push((own_id, self.incarnation()));
 
-        // An incarnation has no number if the peer sends no reports, or if its disk was full at
-        // startup. It then has no place in the member's history.
+        // An incarnation has no number if the node's disk was full at startup, or before its first
+        // report. It then has no place in the member's history.
         incarnations.retain(|(member, incarnation)| {
             incarnation.number > 0 && self.recorded(*member) != Some(*incarnation)
         });
@@ -238,12 +238,6 @@ impl ProcessVerifier {
             return Err(Contradiction::Diverged);
         }
         Ok(())
-    }
-
-    /// Checks a peer below feature level 6 for a reverted disk. Such a peer exchanges no reports
-    /// and does not check itself, but it exits if it is rejected with the returned reason.
-    pub(super) fn check_legacy_peer(&self, peer: NodeId, state: HelloState) -> Result<(), String> {
-        self.memory.check_new_process(peer, state, self.durable_mark().entry)
     }
 
     /// Returns the members for which a conflicting process was rejected within the last minute.

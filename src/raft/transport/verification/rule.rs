@@ -110,7 +110,7 @@ fn fit_one_log(a: LogId, b: LogId) -> bool {
 
 /// Fails if `node`, whose disk has `vote` and ends at `last`, lacks something that it has
 /// `acknowledged`.
-pub(super) fn check_not_behind(
+fn check_not_behind(
     node: NodeId,
     acknowledged: DurableMark,
     vote: Option<Vote>,

@@ -11,7 +11,6 @@ use openraft::vote::RaftLeaderId;
 use super::*;
 use crate::startup::peer_check;
 use crate::transport::local_node::LocalNode;
-use crate::transport::rejection::WENT_BACK;
 
 const INCARNATION: Incarnation = Incarnation { number: 1, process: 7 };
 
@@ -157,20 +156,6 @@ async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position()
     assert!(is_diverged(entry(2, 0)) && !is_diverged(entry(1, 0)));
     log.purge(entry(3, 4).unwrap()).await.expect("the log is purged");
     assert!(is_diverged(entry(1, 3)), "term 3 had committed entry 2 already");
-}
-
-#[test]
-fn legacy_peer_is_checked_by_the_first_hello_of_each_process() {
-    let leader = node(vote(3), entry(3, 10));
-    let hello = |process, last| HelloState { process, vote: vote(3), last };
-    leader.check_legacy_peer(2, hello(1, entry(3, 5))).expect("nothing is remembered");
-    leader.memory.raise(2, leader.durable_mark());
-    leader.check_legacy_peer(2, hello(1, entry(3, 5))).expect("a delayed hello");
-    let reason = leader
-        .check_legacy_peer(2, hello(2, entry(3, 5)))
-        .expect_err("the reverted peer is rejected");
-    assert!(reason.starts_with(WENT_BACK), "old releases exit on this: {reason}");
-    leader.check_legacy_peer(2, hello(3, entry(3, 10))).expect("an ordinary restart");
 }
 
 /// The node installed a snapshot, and lost power before its log was purged up to the snapshot.

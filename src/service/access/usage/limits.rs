@@ -9,8 +9,7 @@
 //!                                     for operators     one for each schedule
 //! ```
 
-use oarlock_core::command::LEVEL_OF_ACCOUNTS;
-use oarlock_core::limits::{FREEZES_MAX, FREEZES_MAX_AT_LEVEL_6};
+use oarlock_core::limits::FREEZES_MAX;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::account_usage::AccountUsage;
 use oarlock_core::query::utilization::{LimitUsage, Utilization};
@@ -20,8 +19,6 @@ use crate::replicator::Replicator;
 
 /// Maximum number of scheduled freezes in a cluster.
 const SCHEDULES_MAX: usize = 500;
-/// The same below feature level 7.
-const SCHEDULES_MAX_BELOW_LEVEL_7: usize = 100;
 /// The number of active freezes that are reserved for callers with the `force` permission.
 const FREEZES_RESERVED: usize = 100;
 /// The number of scheduled freezes that are reserved for them.
@@ -30,11 +27,7 @@ const SCHEDULES_RESERVED: usize = 20;
 /// Returns the number of active freezes, and the number up to which a caller may create more.
 pub(crate) fn freezes(replicator: &dyn Replicator, has_force: bool) -> LimitUsage {
     // One freeze is reserved for each schedule, so that it can always start.
-    let operator_limit = if is_level_7(replicator) {
-        FREEZES_MAX - SCHEDULES_MAX
-    } else {
-        FREEZES_MAX_AT_LEVEL_6 - SCHEDULES_MAX_BELOW_LEVEL_7
-    };
+    let operator_limit = FREEZES_MAX - SCHEDULES_MAX;
     let limit = if has_force { operator_limit } else { operator_limit - FREEZES_RESERVED };
 
     let freeze_count = replicator.with_machine(Machine::freeze_count);
@@ -42,19 +35,9 @@ pub(crate) fn freezes(replicator: &dyn Replicator, has_force: bool) -> LimitUsag
 }
 
 /// Returns the limit of scheduled freezes for a caller, given that `used` exist.
-pub(crate) fn schedules(replicator: &dyn Replicator, used: usize, has_force: bool) -> LimitUsage {
-    let operator_limit =
-        if is_level_7(replicator) { SCHEDULES_MAX } else { SCHEDULES_MAX_BELOW_LEVEL_7 };
-    let limit = if has_force { operator_limit } else { operator_limit - SCHEDULES_RESERVED };
+pub(crate) fn schedules(used: usize, has_force: bool) -> LimitUsage {
+    let limit = if has_force { SCHEDULES_MAX } else { SCHEDULES_MAX - SCHEDULES_RESERVED };
     LimitUsage::of(used, limit)
-}
-
-/// Whether the cluster has reached feature level 7, which has the higher limits.
-fn is_level_7(replicator: &dyn Replicator) -> bool {
-    // Only the leader knows the level of the next entry. A follower goes by the entries that it has
-    // applied.
-    replicator.writes_level(LEVEL_OF_ACCOUNTS)
-        || replicator.with_machine(Machine::level) >= LEVEL_OF_ACCOUNTS
 }
 
 /// Returns the limit of a resource that the state machine limits for all callers alike.

@@ -200,7 +200,7 @@ fn replicated_limits(
 ) -> BTreeMap<Resource, LimitUsage> {
     let mut by_resource = BTreeMap::from([
         (Resource::Freezes, limits::freezes(replicator, has_force)),
-        (Resource::ScheduledFreezes, limits::schedules(replicator, schedule_count, has_force)),
+        (Resource::ScheduledFreezes, limits::schedules(schedule_count, has_force)),
     ]);
     for resource in Resource::ALL {
         if let Some(limit) = limits::of_state(resource, utilization) {

@@ -1,8 +1,7 @@
 //! Forwards join requests, and tells the leader when this node's addresses have changed.
 //!
 //! An address change is sent as a join request without a secret, from an instance that is already a
-//! member. A leader of an older release rejects it as an unknown join token, so the node keeps
-//! retrying until a newer leader accepts it.
+//! member.
 //!
 //! The leader cannot reach a node whose peer address has changed, so that node may have no leader
 //! or an outdated one. It then sends the request through any other node in its membership or
@@ -24,9 +23,6 @@ use futures_util::future::BoxFuture;
 
 /// Delay before the node checks the membership and retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Delay after a leader of an older release has rejected the request.
-const OLD_LEADER_RETRY_DELAY: Duration = Duration::from_mins(1);
 
 impl Service {
     /// Forwards the request of a joining node to the leader.
@@ -99,24 +95,18 @@ impl Service {
                 response = relay_through_members(join).await;
             }
 
-            let delay = match response {
-                Some(MembershipResponse::Rejected(MembershipError::Address(address))) => {
-                    tracing::error!(
-                        refused = address,
-                        "the leader rejected an address of this node as unsafe for members to \
-                         connect to; correct it in `members`, or in advertise_peer_address and \
-                         advertise_api_address, and restart the node"
-                    );
-                    return;
-                }
-                // A leader of an older release takes the request for an unknown join token.
-                Some(MembershipResponse::Rejected(MembershipError::Token(_))) => {
-                    OLD_LEADER_RETRY_DELAY
-                }
-                // Even after a success, the next iteration checks the membership.
-                Some(_) | None => RETRY_DELAY,
-            };
-            sleep(delay).await;
+            if let Some(MembershipResponse::Rejected(MembershipError::Address(address))) = response
+            {
+                tracing::error!(
+                    refused = address,
+                    "the leader rejected an address of this node as unsafe for members to connect \
+                     to; correct it in `members`, or in advertise_peer_address and \
+                     advertise_api_address, and restart the node"
+                );
+                return;
+            }
+            // Even after a success, the next iteration checks the membership.
+            sleep(RETRY_DELAY).await;
         }
     }
 }

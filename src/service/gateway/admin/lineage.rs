@@ -5,7 +5,11 @@
 //! continue. A drill has no ancestors.
 
 use crate::Service;
-use crate::restore::replaced_clusters;
+use crate::restore::{latest_replaced_clusters, replaced_clusters};
+
+/// Maximum number of ancestors that a response lists. They take 1 KiB, and proxies commonly accept
+/// 4 KiB of headers.
+const LISTED_ANCESTORS_MAX: usize = 32;
 
 /// The relation of a cluster to the cluster of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,14 +28,27 @@ impl Service {
         &self.cluster_id
     }
 
+    /// Returns the IDs of the latest ancestors, separated by commas. The list is empty for a cluster
+    /// that was not restored, and `None` while this node has not received its cluster's state.
+    pub fn ancestor_list(&self) -> Option<&str> {
+        // The ancestors are in the snapshot with which every node of a restored cluster starts.
+        if self.ancestor_list.get().is_none() && self.replicator.status().applied_index == 0 {
+            return None;
+        }
+        Some(self.ancestor_list.get_or_init(|| {
+            self.replicator.with_machine(|machine| {
+                latest_replaced_clusters(machine, LISTED_ANCESTORS_MAX).join(",")
+            })
+        }))
+    }
+
     /// Relates the cluster with this ID, in hexadecimal digits of either case, to this node's.
     pub fn relation_to(&self, cluster_id: &str) -> ClusterRelation {
         if cluster_id.eq_ignore_ascii_case(&self.cluster_id) {
             return ClusterRelation::Same;
         }
 
-        // The ancestors are in the snapshot with which every node of a restored cluster starts.
-        if self.replicator.status().applied_index == 0 {
+        if self.ancestor_list().is_none() {
             return ClusterRelation::Unknown;
         }
 

@@ -112,7 +112,7 @@ impl Service {
                 ("streams", self.streams_open()),
                 ("builds", fills.builds),
                 ("freezes", limits::freezes(replicator, has_force)),
-                ("scheduled-freezes", limits::schedules(replicator, schedule_count, has_force)),
+                ("scheduled-freezes", limits::schedules(schedule_count, has_force)),
                 ("identities", LimitUsage::of(identity_count, IDENTITIES_MAX)),
                 ("issuer-keys", LimitUsage::of(issuer_record_count, ISSUER_RECORDS_MAX)),
             ],

@@ -230,7 +230,7 @@ fn create_request(
         let quotas = quotas.set().collect();
         let workload = Box::new(WorkloadRequest { name, conditions, rights, ttl_ms, quotas });
 
-        // Without an extension, the request keeps the form that release 0.3.0 decodes.
+        // Peer messages are positional, so the extension needs a variant of its own.
         return match extension_ms {
             0 => CredentialRequest::CreateForWorkload(workload),
             jwt_extension_ms => {
@@ -239,8 +239,8 @@ fn create_request(
         };
     }
 
-    // Older releases decode this message, so it cannot have fields for the quotas that feature
-    // level 7 has added. Nothing is lost, because the HTTP API does not accept those here.
+    // The message has no fields for the quotas that only an identity can have. The HTTP API does
+    // not accept those here.
     let Quotas { requests_per_second, waiting, streams, locks, sessions, .. } = quotas;
     CredentialRequest::Create {
         id,

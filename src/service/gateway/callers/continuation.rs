@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use oarlock_core::command::{Command, Operation};
-use oarlock_core::feature_level::LEVEL_OF_EXTENDED_JWTS;
-use oarlock_core::ids::{LockName, Metadata, Payload, RequestId};
+use oarlock_core::ids::{LockName, Payload};
 use oarlock_core::named::EditTarget;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::LeaseTime;
@@ -14,7 +13,7 @@ use tokio::time::Instant;
 use crate::Service;
 use crate::access::caller::Caller;
 use crate::access::continuation::{Continuation, OwnKey, Verdict, clear_waits, redact};
-use crate::identity::workload::origin::{Origin, has_pod_uid, without_pod_uid};
+use crate::identity::workload::origin::Origin;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{Query, RpcRequest, RpcResponse};
@@ -149,25 +148,6 @@ impl Service {
         let mut context_with_key = context.clone();
         context_with_key.caller = caller.with_key(own_key);
         Ok(Some(context_with_key))
-    }
-
-    /// Returns the metadata to record for a request: with or without the UID of a pod.
-    ///
-    /// A retry with other metadata counts as another request and is rejected, and a node of release
-    /// 0.3.0 records no UID. A retry therefore follows its original, and a new request has the UID
-    /// only at a feature level that no such node supports.
-    pub fn recorded_metadata(&self, request_id: Option<RequestId>, metadata: Metadata) -> Metadata {
-        if !has_pod_uid(&metadata) {
-            return metadata;
-        }
-
-        let original =
-            self.replicator.with_machine(|machine| machine.metadata_of_request(request_id?));
-        let records_uid = match &original {
-            Some(original) => has_pod_uid(original),
-            None => self.is_at_level(LEVEL_OF_EXTENDED_JWTS),
-        };
-        if records_uid { metadata } else { without_pod_uid(&metadata) }
     }
 
     /// Returns the lease time at which a request is judged. An edit states its end relative to the

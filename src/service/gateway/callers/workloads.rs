@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use oarlock_core::machine::Machine;
 use oarlock_core::timing::is_shorter;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -19,7 +18,6 @@ use crate::identity::workload::jwt::{JwtError, JwtRestriction, UnverifiedJwt};
 use crate::rpc::error::ServiceError;
 use crate::rpc::jwt_errors::{RejectedJwt, key_pending};
 use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
-use crate::rpc::request_info::LEVEL_OF_WORKLOADS;
 
 /// Time after its arrival at which a request stops waiting for the key of its JWT. If the issuer
 /// hangs, a renewal needs the response in time to fall back to the previous JWT. A failover must
@@ -54,35 +52,21 @@ impl Service {
     /// Returns the wall-clock time that all nodes show, in Unix milliseconds, or `None` while this
     /// node cannot tell which clocks are wrong.
     pub fn agreed_wall_ms(&self) -> Option<u64> {
-        if let Some(now) = self.access.cluster_clock.now() {
-            return now.agreed_ms();
-        }
-
-        // A cluster at an older feature level cannot poll its clocks, so each node uses its own. A
-        // joining node has such a level too, until it has caught up with the leader.
-        let has_caught_up = self.replicator.staleness().is_some();
-        let is_older_cluster =
-            has_caught_up && self.replicator.with_machine(Machine::level) < LEVEL_OF_WORKLOADS;
-        is_older_cluster.then(|| self.replicator.wall_ms())
+        self.access.cluster_clock.now()?.agreed_ms()
     }
 
     /// Polls the voters' clocks now, unless a poll has already succeeded.
     pub async fn poll_clocks_if_unknown(&self) {
-        if self.access.cluster_clock.now().is_none() && self.can_poll_clocks() {
+        if self.access.cluster_clock.now().is_none() {
             self.access.cluster_clock.update(self.replicator.as_ref()).await;
         }
-    }
-
-    /// Whether every member understands the request for its clock.
-    fn can_poll_clocks(&self) -> bool {
-        self.replicator.writes_level(LEVEL_OF_WORKLOADS)
     }
 
     /// Polls the voters' clocks periodically, while JWTs or Redis clients need them. Never returns.
     pub async fn watch_clocks(&self, serves_redis: bool) {
         loop {
             let is_needed = serves_redis || !self.access.credentials.current().issuers.is_empty();
-            if is_needed && self.can_poll_clocks() {
+            if is_needed {
                 self.access.cluster_clock.update(self.replicator.as_ref()).await;
             }
             sleep(CLOCK_CHECK_INTERVAL).await;
@@ -230,13 +214,12 @@ impl Service {
         issuer_name: &str,
         wait_until: Instant,
     ) -> Result<bool, ServiceError> {
-        // Keys that an administrator supplies cannot be fetched, and a leader below the request's
-        // feature level could not decode it.
+        // Keys that an administrator supplies cannot be fetched.
         let request = RpcRequest::FetchKeys(issuer_name.to_owned());
         let credentials = self.access.credentials.current();
         let uses_discovery =
             credentials.issuers.get(issuer_name).is_some_and(|issuer| issuer.discovery.is_some());
-        if !uses_discovery || !self.is_at_level(request.level()) {
+        if !uses_discovery {
             return Ok(false);
         }
 

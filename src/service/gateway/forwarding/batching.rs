@@ -24,9 +24,7 @@ use tokio::time::Instant;
 
 use crate::Service;
 use crate::request::RequestContext;
-use crate::rpc::batch::{
-    BATCH_COMMANDS_MAX, is_checked_in_batch, large_acquire_size, single_response, split_response,
-};
+use crate::rpc::batch::{BATCH_COMMANDS_MAX, large_acquire_size, single_response, split_response};
 use crate::rpc::command_info::{CommandInfo, RetryPolicy};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
@@ -143,9 +141,6 @@ impl Service {
         }
         // Each request of an expired JWT needs a decision of its own.
         if context.caller.can_only_continue() {
-            return None;
-        }
-        if !is_checked_in_batch(request, |level| self.is_at_level(level)) {
             return None;
         }
 

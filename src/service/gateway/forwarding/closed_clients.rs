@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use oarlock_core::feature_level::LEVEL_OF_CLOSED_CONNECTIONS;
 use oarlock_core::ids::LeaseId;
 use tokio::time::timeout;
 
@@ -23,10 +22,6 @@ impl Service {
     /// Reports that the client of a queued request has closed its connection. `request_lease_id` is
     /// the first lease id in that request, which the caller must drop afterwards.
     pub async fn report_client_closed(&self, request_lease_id: LeaseId) {
-        // An older leader could not decode the report.
-        if !self.is_at_level(LEVEL_OF_CLOSED_CONNECTIONS) {
-            return;
-        }
         let Some(leader) = self.leadership().leader_id else { return };
 
         // There is no retry, because the next leader detaches all waiters by itself.

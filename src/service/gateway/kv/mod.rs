@@ -45,8 +45,8 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NOT_PARKED, RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, LatchedTxnResult};
 
-/// Maximum number of conflicts in one `compute`. With latches, a few attempts are enough; the
-/// higher limit is for leaders of older releases, which have no latches.
+/// Maximum number of conflicts in one `compute`. With latches, a few attempts are enough, unless
+/// expiries or leader changes interfere.
 const COMPUTE_ATTEMPTS_MAX: usize = 32;
 
 /// The number of conflicts after which a `compute` insists on its latches, so that it cannot starve.
@@ -150,7 +150,7 @@ enum Commit {
         first_token: Option<Token>,
     },
     Rejected(Rejection),
-    /// A key has changed. A leader with latches also returns the current state.
+    /// A key has changed. The current state is missing if the keys must be read again.
     Conflict(Option<KeySnapshot>),
 }
 
@@ -228,14 +228,7 @@ impl Service {
         latch_id: Option<u64>,
         command: Command,
     ) -> Result<RpcResponse<LatchedTxnResult>, ServiceError> {
-        let request = RpcRequest::LatchedTxn { latch_id, command: command.clone() };
-        match self.send(context, typed::latched_txn(request)).await {
-            // A leader of an older release has no latches, so fall back to a plain proposal.
-            Err(ServiceError::Overloaded(_)) => {
-                self.send(context, typed::latched_txn(RpcRequest::Propose(command))).await
-            }
-            result => result,
-        }
+        self.send(context, typed::latched_txn(RpcRequest::LatchedTxn { latch_id, command })).await
     }
 
     /// Reads keys linearizably.
@@ -391,9 +384,6 @@ impl Service {
                 Some(KeySnapshot { views, now: response.now, age })
             }
             LatchedTxnResult::Applied(outcome) => match as_transacted(outcome) {
-                // A precondition has failed in a plain proposal, the fallback for a leader without
-                // latches. Such a response does not include the current state.
-                Outcome::Rejected(Rejection::Unexpected { .. }) => None,
                 Outcome::Rejected(rejection) => return Ok(Commit::Rejected(rejection)),
                 outcome => {
                     self.observe_grant(&outcome);
@@ -402,8 +392,6 @@ impl Service {
             },
         };
 
-        // Bound the retries: a leader of an older release has no latches, so every attempt may
-        // conflict.
         progress.conflicts += 1;
         if progress.conflicts == COMPUTE_ATTEMPTS_MAX {
             return Err(ServiceError::Overloaded(CHANGED_EACH_TIME.to_owned()));

@@ -15,7 +15,7 @@ use crate::Service;
 use crate::access::caller::Caller;
 use crate::identity::auth::permission::{Action, Scope};
 use crate::request::RequestContext;
-use crate::rpc::command_info::{CommandInfo, checked_level};
+use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::typed;
 
@@ -60,12 +60,7 @@ impl Service {
             Err(error) => return Err(error),
         };
 
-        if is_permitted && let Some(holder) = acquire.holder() {
-            // If the feature level does not support named holders yet, this read fails with the
-            // same error as the real request.
-            self.send(context, typed::holder(holder.id.clone())).await?;
-        }
-        if is_permitted && checked_level(&command).is_some_and(|level| self.is_below_level(level)) {
+        if is_permitted && command.level() > self.feature_level() {
             return Err(ServiceError::NotUpgraded);
         }
 

@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::LEVEL_OF_STORED_DELAYS;
 use oarlock_core::event::EventKind;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LockName, Pipeline, Reason};
 use oarlock_core::machine::Machine;
-use oarlock_core::named::{HOLDER_KEY, HolderId};
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{EndReason, LeaseEnd};
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
 use oarlock_core::query::{LeaseView, LockView};
@@ -22,11 +21,9 @@ use crate::Service;
 use crate::identity::auth::permission::Scope;
 use crate::identity::auth::route_actions;
 use crate::read::chunked::{GRANTS_PER_CHUNK, read_in_chunks};
-use crate::read::queries::query_local;
 use crate::request::RequestContext;
 use crate::rpc::messages::RpcResponse;
 use crate::rpc::typed;
-use crate::rpc::typed::TypedQuery;
 
 /// Maximum time that a lookup waits for this node to catch up. A follower is told about a committed
 /// entry within one heartbeat.
@@ -43,9 +40,6 @@ const SEARCHED_MAX: usize = 4_096;
 /// Maximum number of ended grants searched for an expired lease. It is small because thousands of
 /// leases can expire at the same time.
 const EXPIRED_MAX: usize = 256;
-
-/// Maximum number of grants examined to find the last shared holders of a lock.
-const SHARED_MAX: u32 = 100;
 
 /// Maximum number of a lock's grants searched for the last grant of a named holder.
 const RECENT_MAX: usize = 100;
@@ -172,14 +166,13 @@ impl Service {
         })
         .await;
 
-        let stores_delays = self.is_at_level(LEVEL_OF_STORED_DELAYS);
         let delay_ms = |lock: &LockView| {
             if lock.closed_until.is_none() {
                 return Some(0);
             }
             self.replicator.with_machine(|machine| {
                 let until = machine.lock_delay_until(&lock.name);
-                let is_known = stores_delays && has_caught_up_with(machine, lock);
+                let is_known = has_caught_up_with(machine, lock);
                 is_known.then(|| until.map_or(0, |until| until.ms_since(now)))
             })
         };
@@ -194,57 +187,11 @@ impl Service {
             return false;
         }
 
-        if !self.is_at_level(LEVEL_OF_STORED_DELAYS) {
-            return self.history_shows_no_loss(lock).await;
-        }
-
         // The view may come from the leader, so wait until the local state agrees with it.
         let is_in_min_hold = self.wait_for(|machine| {
             has_caught_up_with(machine, lock).then(|| machine.is_in_min_hold(&lock.name, lock.now))
         });
         is_in_min_hold.await.unwrap_or(false)
-    }
-
-    /// Whether an unavailable lock is in its minimum hold time, and not in the lock-delay after a
-    /// lost lease. Infers this from the history, for cluster feature levels that do not store the
-    /// cause.
-    async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
-        // Read the latest grants, newest first. `SHARED_MAX` bounds the search for shared holders.
-        let before = None;
-        let TypedQuery { query, decoder } = typed::history(lock.name.clone(), before, SHARED_MAX);
-        let response = query_local(self.replicator.as_ref(), &query).await;
-        // Without a history, a loss cannot be ruled out.
-        let Ok(RpcResponse { body: page, .. }) = decoder.of(response) else { return false };
-
-        // On a busy cluster, the grant of a long hold may already be evicted from the history. The
-        // local state's minimum hold time then decides.
-        let has_last_grant = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
-        let last_grant = match page.grants.first() {
-            Some(grant) if has_last_grant => grant,
-            Some(_) | None => return self.has_minimum(&lock.name, lock.now),
-        };
-
-        // Shared holders can end in any order, so all grants that overlap the last one are checked.
-        let mut has_named_holder = false;
-        for grant in &page.grants {
-            let Some(end) = &grant.end else { continue };
-            if end.wall_ms < last_grant.granted_wall_ms {
-                continue;
-            }
-
-            let was_voluntary = matches!(
-                end.end_reason,
-                EndReason::Released | EndReason::SessionClosed | EndReason::HandedOver
-            );
-            if !was_voluntary {
-                return false;
-            }
-            has_named_holder |= grant.metadata.get(HOLDER_KEY).is_some();
-        }
-
-        // A release by holder name also starts a lock-delay if a command was running, but the
-        // history shows only a release. The state must then confirm the minimum hold time.
-        !has_named_holder || self.has_minimum(&lock.name, lock.now)
     }
 
     /// Reads a lock after a force release, if the caller may see it.

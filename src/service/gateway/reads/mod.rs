@@ -210,24 +210,12 @@ impl Service {
 
     /// Returns the cluster's feature level, according to the entries that this node has applied.
     ///
-    /// A node that has applied nothing yet returns the highest level that it supports. A client
-    /// then does not replace its request with an older form that the cluster may not need.
+    /// A node that has applied nothing yet returns the highest level that it supports.
     pub fn feature_level(&self) -> u16 {
         match self.replicator.with_machine(Machine::level) {
             0 => LEVEL,
             level => level,
         }
-    }
-
-    /// Whether the log is known to be below this feature level. A node that has applied nothing yet
-    /// returns false, which leaves the decision to the leader.
-    pub fn is_below_level(&self, level: u16) -> bool {
-        (1..level).contains(&self.replicator.with_machine(Machine::level))
-    }
-
-    /// Whether the entries that this node has applied are at this feature level or higher.
-    pub fn is_at_level(&self, level: u16) -> bool {
-        self.replicator.with_machine(Machine::level) >= level
     }
 
     /// Returns an overview of the locks under a prefix that the caller may see, and the age

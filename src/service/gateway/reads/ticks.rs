@@ -22,13 +22,4 @@ impl Service {
         let page = read_in_chunks(replicator, search, GRANTS_PER_CHUNK, Machine::search_history);
         page.await.grants.into_iter().next()
     }
-
-    /// Returns the minimum hold time of a lock's holder, while that time lasts. Clients of earlier
-    /// releases run a tick with one.
-    pub fn running_min_hold_ms(&self, name: &LockName) -> Option<u64> {
-        self.replicator.with_machine(|machine| {
-            let min_hold = machine.min_hold_of_holder(name)?;
-            machine.is_held_for_minimum(name).then(|| min_hold.ms())
-        })
-    }
 }

@@ -4,7 +4,6 @@
 //! leader therefore rewrites each of its credentials, which keep their secrets. It also stores the
 //! settings in a record of their own, from which credentials that are created later inherit them.
 
-use oarlock_core::feature_level::{LEVEL_OF_ACCOUNTS, LEVEL_OF_EXTENDED_JWTS};
 use serde::{Deserialize, Serialize};
 
 use crate::identity::accounts::Resource;
@@ -72,12 +71,6 @@ impl JwtEdit {
             Self::Keep | Self::Unset => None,
         }
     }
-}
-
-/// Returns the feature level at which all nodes can decode these edits, and the records that result.
-pub(crate) fn level_of(edits: &[IdentityEdit]) -> u16 {
-    let extends_jwts = edits.iter().any(|edit| matches!(edit.jwt, JwtEdit::SetExtended(..)));
-    if extends_jwts { LEVEL_OF_EXTENDED_JWTS } else { LEVEL_OF_ACCOUNTS }
 }
 
 impl IdentityEdit {

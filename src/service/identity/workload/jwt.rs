@@ -14,7 +14,7 @@ use crate::identity::auth::jwt_conditions::{
 use crate::identity::workload::CONTINUATION_MS;
 use crate::identity::workload::issuer::Issuer;
 use crate::identity::workload::origin::{Origin, one_line};
-use crate::identity::workload::rejection::{JWT_EXPIRED, escape_phrases};
+use crate::identity::workload::rejection::JWT_EXPIRED;
 
 /// Maximum length of a JWT, in bytes.
 pub const JWT_BYTES_MAX: usize = 8 * 1024;
@@ -93,7 +93,7 @@ impl fmt::Display for JwtError {
 
 impl From<ClaimMismatch<'_>> for JwtError {
     fn from(ClaimMismatch { claim, value }: ClaimMismatch<'_>) -> Self {
-        let value = value.map(|json| escape_phrases(&one_line(&json.to_string())));
+        let value = value.map(|json| one_line(&json.to_string()));
         Self::Claim { claim: claim.to_owned(), value }
     }
 }
@@ -409,14 +409,12 @@ mod tests {
     }
 
     #[test]
-    fn quoted_claim_contains_no_phrase_that_clients_match() {
+    fn quoted_claim_does_not_make_rejection_recoverable() {
         let key = TestKey::ec("a");
         for value in ["the JWT has expired", "JWT has\u{7f} expired", "being fetched"] {
             let mut payload = claims(100);
             payload["environment"] = json!(value);
             let error = ServiceError::from(verify(&key.sign(&payload), &[&key]).expect_err(value));
-            let text = error.to_string();
-            assert!(!text.contains("JWT has expired") && !text.contains("being fetched"), "{text}");
             assert_eq!(Recovery::of(&error), None);
         }
     }

@@ -4,8 +4,7 @@
 //! holds a lock, and tells `continuation` what belongs to an expired JWT.
 //!
 //! The metadata is part of a request's fingerprint, and a retry may reach a node of another
-//! release. The recorded form must therefore stay as it is. Release 0.3.0 does not record the UID
-//! of a pod, so `Service::recorded_metadata` omits it below feature level 8.
+//! release. The recorded form must therefore stay as it is.
 
 use std::collections::BTreeMap;
 
@@ -184,19 +183,6 @@ impl Origin {
         text.truncate(text.floor_char_boundary(OWNER_BYTES_MAX));
         Owner::new(text.trim_end()).ok()
     }
-}
-
-/// Whether this metadata has the UID of a pod.
-pub(crate) fn has_pod_uid(metadata: &Metadata) -> bool {
-    metadata.get(POD_UID_KEY).is_some()
-}
-
-/// Returns the metadata as a node of release 0.3.0 records it.
-pub(crate) fn without_pod_uid(metadata: &Metadata) -> Metadata {
-    let mut entries = BTreeMap::from(metadata.clone());
-    entries.remove(POD_UID_KEY);
-    // Cannot fail: the metadata has become smaller.
-    entries.try_into().unwrap_or_default()
 }
 
 /// Describes the run from the claims of GitHub Actions, GitLab CI or Kubernetes.

@@ -1,7 +1,4 @@
 //! Creates and revokes credentials on the leader.
-//!
-//! A revocation overwrites the record before deleting it. Nodes of older releases detect record
-//! changes in a snapshot only by their revision, which a deletion does not advance.
 
 use oarlock_core::command::RecordPrecondition;
 use oarlock_core::limits::RECORD_BYTES_MAX;
@@ -9,7 +6,7 @@ use oarlock_core::time::LeaseTime;
 
 use crate::identity::auth::credential::{AuthMethod, Credential, Quotas, RECORDS};
 use crate::identity::auth::identity::{IdentitySettings, key_of};
-use crate::identity::auth::permission::{Action, Permission};
+use crate::identity::auth::permission::Permission;
 use crate::leader::LeaderService;
 use crate::leader::identity::workload_rules::check_workloads;
 use crate::leader::record_gc::{ExpiredRecord, Retention};
@@ -22,11 +19,6 @@ use crate::rpc::messages::{
 /// Maximum number of credentials. This is half of the record limit, so that member records always
 /// fit.
 pub(crate) const CREDENTIALS_MAX: usize = 5_000;
-/// The feature level from which nodes can decode a credential with the `backup` permission.
-const LEVEL_OF_BACKUPS: u16 = 5;
-
-/// The value written to a credential's record just before it is deleted.
-const REVOKED: &str = "revoked";
 
 impl LeaderService {
     /// Executes a credential request on the leader.
@@ -89,14 +81,6 @@ impl LeaderService {
         let written = std::slice::from_ref(&credential);
         if let Err(reason) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
-        }
-
-        // Until the cluster reaches this feature level, a node may not know the `backup`
-        // permission, and would reject the whole credential.
-        let has_backup =
-            credential.rights.iter().any(|permission| permission.verb == Action::Backup);
-        if has_backup && !self.replicator.writes_level(LEVEL_OF_BACKUPS) {
-            return Ok(CredentialResponse::Rejected(CredentialError::NotUpgraded));
         }
 
         // At the limit, delete an expired credential, however recently it has expired.
@@ -172,12 +156,8 @@ impl LeaderService {
     }
 
     pub(crate) async fn delete_credential(&self, id: &str) -> Result<(), ServiceError> {
-        // Overwrite the record first.
-        let key = format!("{RECORDS}{id}");
-        self.put(&key, Some(REVOKED), RecordPrecondition::Anything).await?;
+        self.put(&format!("{RECORDS}{id}"), None, RecordPrecondition::Anything).await?;
         tracing::info!(audit = true, id, "token revoked");
-
-        self.put(&key, None, RecordPrecondition::Anything).await?;
         Ok(())
     }
 

@@ -11,9 +11,7 @@ pub(super) mod state_writes;
 
 use std::sync::Arc;
 
-use oarlock_core::command::{
-    Account, Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_QUOTAS, LEVEL_OF_WHOLE_QUOTAS, Operation,
-};
+use oarlock_core::command::{Account, Command};
 use oarlock_core::ids::AccountId;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::account_usage::AccountUsage;
@@ -79,8 +77,8 @@ impl LeaderService {
         self.charge(&payer, command, Grouping::Single).err()
     }
 
-    /// Returns the account to which the leases of a credential are charged, from feature level 7
-    /// on. Anonymous callers and the break-glass token have none.
+    /// Returns the account to which the leases of a credential are charged. Anonymous callers and
+    /// the break-glass token have none.
     pub(crate) fn account_of(&self, credential_id: Option<&str>) -> Option<AccountId> {
         Some(self.access.identity(credential_id?)?.account.id())
     }
@@ -93,18 +91,8 @@ impl LeaderService {
         let sessions_max = identity.quota(Resource::Sessions);
         let has_quota = leases_max.is_some() || sessions_max.is_some();
 
-        // Until all nodes are upgraded to this feature level, only tokens with a quota are charged,
-        // each to an account of its own. At an even older level, nothing is charged.
-        if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
-            if !has_quota || !self.replicator.writes_level(LEVEL_OF_QUOTAS) {
-                return None;
-            }
-            let account = Account { id: digest(&identity.credential.id), leases_max, sessions_max };
-            return Some(Payer { identity, account });
-        }
-
-        // The account now belongs to the identity. Whatever was charged to the token's own account
-        // before the upgrade still counts towards the quota.
+        // The account belongs to the identity. Below feature level 7, a token with a quota had an
+        // account of its own, and whatever was charged to that still counts towards the quota.
         let token_usage = if has_quota {
             let token_account = digest(&identity.credential.id);
             self.replicator.with_machine(|machine| machine.account_usage(token_account))
@@ -130,13 +118,6 @@ impl LeaderService {
         command: &Command,
         grouping: Grouping,
     ) -> Result<(Command, Receipt), ServiceError> {
-        // Until the cluster reaches this feature level, some members could not decode a `SetValue`
-        // that names the account to charge.
-        let is_value = matches!(command.operation, Operation::SetValue { .. });
-        if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
-            return Ok((command.clone(), Receipt::default()));
-        }
-
         let quota_factor = self.quota_factor(payer.account.id, command);
         let leases_max = payer.account.leases_max.map(|quota| quota.saturating_mul(quota_factor));
 
@@ -159,11 +140,6 @@ impl LeaderService {
             }
         }
 
-        // An identity's share of a cluster-wide limit can be checked only from this feature level
-        // on, at which every identity has an account.
-        if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
-            return Ok((charged, Receipt::default()));
-        }
         let receipt = self.check_demand(&payer.identity, command, account.id, quota_factor)?;
         Ok((charged, receipt))
     }

@@ -13,8 +13,6 @@ use super::{at, lock_name};
 use crate::state_machine::flush_queue::{FlushTask, MachineState, RowBatch, StoreStatus};
 
 const LOCKS: u64 = 10;
-/// An index at which the members compare their state hashes.
-const HASH_INDEX: u64 = 1_024;
 
 fn lease_id(round: u64, lock: u64) -> LeaseId {
     LeaseId(u128::from(round) << 64 | u128::from(lock))
@@ -48,25 +46,27 @@ fn with_recreated_locks() -> Machine {
     machine
 }
 
-fn batch_at_hash_index(batch_rows_max: usize) -> RowBatch {
+fn first_batch(batch_rows_max: usize) -> RowBatch {
     let machine = with_recreated_locks();
-    let mut state = MachineState::new(machine, at(HASH_INDEX), StoreStatus::Ready, batch_rows_max);
+    let mut state = MachineState::new(machine, at(1), StoreStatus::Ready, batch_rows_max);
+    state.on_applied();
+    assert!(state.next(true).is_none(), "a busy node collects the rows with its next entry");
     state.on_applied();
     let Some(FlushTask::Flush(batch)) = state.next(false) else { panic!("no batch is queued") };
     batch
 }
 
 #[test]
-fn recreated_locks_do_not_prevent_checkpoint_at_hash_index() {
+fn recreated_locks_do_not_prevent_checkpoint() {
     let changes = with_recreated_locks().take_changes();
     // The `Meta` row does not count towards the limit.
     let row_count = changes.len() - 1;
 
-    let batch = batch_at_hash_index(row_count);
+    let batch = first_batch(row_count);
     assert!(batch.checkpoint.is_some());
     assert_eq!(batch.rows, changes);
 
-    assert!(batch_at_hash_index(row_count - 1).checkpoint.is_none(), "one row is still dirty");
+    assert!(first_batch(row_count - 1).checkpoint.is_none(), "one row is still dirty");
 }
 
 /// Returns a state with batches of two rows, and a flusher that does not run.

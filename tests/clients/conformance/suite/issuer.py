@@ -52,5 +52,5 @@ async def trusted_issuer(cluster: SecureCluster) -> AsyncIterator[ScenarioIssuer
     with await in_thread(ScenarioIssuer, cluster, asyncio.get_running_loop()) as issuer:
         await issuer.register()
         conditions = ("--issuer", issuer.name, "--audience", issuer.name, "--claim", f"sub={issuer.subject}")
-        await cluster.administer("tokens", "create", issuer.name, *conditions, "--right", "acquire")
+        await cluster.administer("tokens", "create", issuer.name, *conditions, "--permission", "acquire")
         yield issuer

@@ -47,7 +47,7 @@ class SecureCluster(Cluster):
         self.oarlock("pki", "client", GOOD, "--dir", self._pki)
         self.oarlock("pki", "client", EXPIRED, "--days", "0", "--dir", self._pki)
         for name in (GOOD, EXPIRED):
-            self.oarlock("tokens", "create", name, "--certificate", "--right", "acquire")
+            self.oarlock("tokens", "create", name, "--certificate", "--permission", "acquire")
 
     async def foreign(self, name: str) -> dict[str, str]:
         """Returns the environment variables for a client whose certificate is from an unknown
@@ -69,13 +69,20 @@ class SecureCluster(Cluster):
         """Creates an access token for the locks under a prefix, and returns its id and its
         secret.
         """
-        rights = ("--right", f"acquire:{prefix}/", "--right", f"inspect:{prefix}/")
+        rights = ("--permission", f"acquire:{prefix}/", "--permission", f"inspect:{prefix}/")
         token = json.loads(await self._tokens("create", "client", *rights))
         return token["token_id"], token["access_token"]
 
     async def create_limited_token(self, identity: str, requests_per_second: int) -> str:
         """Creates an identity with a rate quota, and returns the secret of its access token."""
-        options = ("--right", "acquire", "--right", "inspect", "--requests-per-second", str(requests_per_second))
+        options = (
+            "--permission",
+            "acquire",
+            "--permission",
+            "inspect",
+            "--requests-per-second",
+            str(requests_per_second),
+        )
         return str(json.loads(await self._tokens("create", identity, *options))["access_token"])
 
     async def create_certificate(self, name: str) -> dict[str, str]:
@@ -83,7 +90,7 @@ class SecureCluster(Cluster):
         it.
         """
         await in_thread(self.oarlock, "pki", "client", name, "--dir", str(self._pki))
-        await self._tokens("create", name, "--certificate", "--right", "acquire")
+        await self._tokens("create", name, "--certificate", "--permission", "acquire")
         stem = self._pki / f"client-{name}"
         return {"CA": self.ca, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}
 

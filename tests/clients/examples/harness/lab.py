@@ -155,7 +155,7 @@ class Lab:
 
     async def _create_access_tokens(self) -> None:
         await in_thread(self.cluster.create_admin_token)
-        rights = [f"--right={right}" for right in self.row.rights]
+        rights = [f"--permission={right}" for right in self.row.rights]
         self.access_token = (await self.oarlock("tokens", "create", "example", *rights)).strip()
 
     async def _start_balancer(self) -> None:

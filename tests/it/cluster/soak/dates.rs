@@ -72,8 +72,8 @@ impl SecuredCluster {
     }
 
     fn create(&self, name: &str, ttl: &[&str]) -> Value {
-        let made =
-            self.run_as_admin(&[&["tokens", "create", name, "--right", "inspect"], ttl].concat());
+        let made = self
+            .run_as_admin(&[&["tokens", "create", name, "--permission", "inspect"], ttl].concat());
         assert!(made["token_id"].is_string(), "{made}");
         made
     }

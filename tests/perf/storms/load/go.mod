@@ -1,6 +1,6 @@
 module load
 
-go 1.19
+go 1.26
 
 require oarlock v0.0.0
 

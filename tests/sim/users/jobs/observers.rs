@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_client::wire::Lock;
-use oarlock_client::{Change, Client, ClientError};
+use oarlock_client::{Change, Client, ClientError, ListOptions};
 use tokio::time::timeout;
 
 use super::Settings;
@@ -37,13 +37,16 @@ async fn read_locks(client: &Client, env: &UserEnv, mut random: Random) {
         let result = match random.within(0, 4) {
             0 => read_value(client, env).await,
             1 => check_token(client, env, last_token).await,
-            2 => client.list(WATCHED_PREFIX, 100, None).await.map(|listing| {
-                for lock in &LOCKS[..3] {
-                    let listed = listing.locks.iter().find(|listed| listed.lock == *lock);
-                    let tokens = listed.map_or_default(tokens_of);
-                    env.oracle().check_holders(lock, &tokens, sent_at);
-                }
-            }),
+            2 => client
+                .list(WATCHED_PREFIX, ListOptions { limit: Some(100), ..ListOptions::default() })
+                .await
+                .map(|listing| {
+                    for lock in &LOCKS[..3] {
+                        let listed = listing.locks.iter().find(|listed| listed.lock == *lock);
+                        let tokens = listed.map_or_default(tokens_of);
+                        env.oracle().check_holders(lock, &tokens, sent_at);
+                    }
+                }),
             _ => client.inspect(ELECTION_LOCK, false).await.map(|lock| {
                 env.oracle().check_holders(ELECTION_LOCK, &tokens_of(&lock), sent_at);
                 last_token = tokens_of(&lock).pop().unwrap_or(last_token);

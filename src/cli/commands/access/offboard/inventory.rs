@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use oarlock_client::wire::{Freeze, InspectedLock, Plan};
-use oarlock_client::{Client, ClientError};
+use oarlock_client::wire::{Freeze, Lock, Plan};
+use oarlock_client::{Client, ClientError, ListOptions};
 
 use super::scope::Scope;
 use crate::cli::cluster::LINEARIZABLE;
@@ -25,7 +25,7 @@ const ITEMS_PER_PROGRESS_LINE: usize = 500;
 /// The state under the prefixes at one time.
 #[derive(Default)]
 pub(super) struct Inventory {
-    pub(super) locks: Vec<InspectedLock>,
+    pub(super) locks: Vec<Lock>,
     /// The freezes that can be lifted.
     pub(super) freezes: Vec<Freeze>,
     /// The freezes of running commands, which keep other jobs away from their work.
@@ -46,7 +46,7 @@ impl Inventory {
         }
 
         // A lock without a revision was released between the listing and its inspection.
-        inventory.locks.retain(|inspected| inspected.lock.revision.is_some());
+        inventory.locks.retain(|lock| lock.revision.is_some());
         Ok(inventory)
     }
 
@@ -71,11 +71,20 @@ impl Inventory {
     async fn read_locks(&mut self, client: &Client, prefix: &str) -> Result<(), ClientError> {
         let mut cursor = None;
         loop {
-            let page = client.list(prefix, PAGE_SIZE, cursor.as_deref()).await?;
+            let page = client
+                .list(
+                    prefix,
+                    ListOptions {
+                        limit: Some(PAGE_SIZE),
+                        cursor: cursor.as_deref(),
+                        ..ListOptions::default()
+                    },
+                )
+                .await?;
 
             // A listing omits values, lock-delays and the ids of waiters.
-            let inspected: Vec<InspectedLock> = stream::iter(&page.locks)
-                .map(|listed| client.inspect_all(&listed.lock, LINEARIZABLE))
+            let inspected: Vec<Lock> = stream::iter(&page.locks)
+                .map(|listed| client.inspect(&listed.lock, LINEARIZABLE))
                 .buffered(CONCURRENCY)
                 .try_collect()
                 .await?;
@@ -117,15 +126,15 @@ impl Inventory {
 }
 
 /// Whether only a minimum hold time keeps the lock unavailable, which means that its work is done.
-pub(super) fn is_in_min_hold(inspected: &InspectedLock) -> bool {
-    is_closed(inspected) && !is_in_lock_delay(inspected)
+pub(super) fn is_in_min_hold(lock: &Lock) -> bool {
+    is_closed(lock) && !is_in_lock_delay(lock)
 }
 
 /// Whether a lock-delay or a minimum hold time keeps the lock unavailable.
-pub(super) fn is_closed(inspected: &InspectedLock) -> bool {
-    inspected.lock_delay_ms.is_some()
-        || inspected.in_shortest_hold
-        || inspected.lock.why.as_ref().is_some_and(|obstacles| obstacles.reopens_in_ms.is_some())
+pub(super) fn is_closed(lock: &Lock) -> bool {
+    lock.lock_delay_ms.is_some()
+        || lock.in_shortest_hold
+        || lock.why.as_ref().is_some_and(|obstacles| obstacles.reopens_in_ms.is_some())
 }
 
 /// Clears the items concurrently, and reports the progress. `kind` names them in the plural. The
@@ -150,14 +159,10 @@ async fn clear_all<T, F: Future<Output = Result<(), ClientError>>>(
 
 /// Removes the waiters of a lock. An inspection lists only the first 100, so a longer queue takes
 /// several.
-async fn remove_waiters(
-    client: &Client,
-    inspected: &InspectedLock,
-    reason: &str,
-) -> Result<(), ClientError> {
-    let name = &inspected.lock.lock;
-    let mut waiter_ids = inspected.waiter_ids.clone();
-    let mut queue_length = inspected.lock.queue_length;
+async fn remove_waiters(client: &Client, lock: &Lock, reason: &str) -> Result<(), ClientError> {
+    let name = &lock.lock;
+    let mut waiter_ids = lock.waiter_ids.clone();
+    let mut queue_length = lock.queue_length;
 
     while !waiter_ids.is_empty() {
         // From the back, because a shared waiter could be granted once those before it are gone.
@@ -166,24 +171,18 @@ async fn remove_waiters(
         }
 
         // If a client keeps adding waiters, the queue does not shrink, and this would never end.
-        let current = client.inspect_all(name, LINEARIZABLE).await?;
-        if current.lock.queue_length >= queue_length {
+        let current = client.inspect(name, LINEARIZABLE).await?;
+        if current.queue_length >= queue_length {
             break;
         }
         waiter_ids = current.waiter_ids;
-        queue_length = current.lock.queue_length;
+        queue_length = current.queue_length;
     }
     Ok(())
 }
 
 /// Removes the holders, the minimum hold time and the value of a lock.
-async fn clear_lock(
-    client: &Client,
-    inspected: &InspectedLock,
-    reason: &str,
-) -> Result<(), ClientError> {
-    let lock = &inspected.lock;
-
+async fn clear_lock(client: &Client, lock: &Lock, reason: &str) -> Result<(), ClientError> {
     if lock.held {
         // One force release revokes a limited number of grants.
         let mut remaining_holders = lock.holder_count;
@@ -200,7 +199,7 @@ async fn clear_lock(
                 break;
             }
         }
-    } else if is_in_min_hold(inspected)
+    } else if is_in_min_hold(lock)
         && let Some(last_token) = lock.last_token
     {
         // The work is done, so a lock-delay of 0 can safely reopen the lock, which it could not

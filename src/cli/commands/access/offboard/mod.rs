@@ -82,7 +82,7 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     let dry_run = !args.yes;
 
     // Read everything before the first change, so that a failure up to here changes nothing.
-    let caller = client.credential().await?;
+    let caller = client.whoami().await?;
     scope.check_permissions(&caller)?;
     let (revoked_identities, kept_identities) = scope.identities(&client, &caller).await?;
     let mut inventory = Inventory::read(&client, &scope).await?;

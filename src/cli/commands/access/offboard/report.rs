@@ -66,12 +66,11 @@ impl Items {
     /// Counts everything in the inventory that the command removes.
     pub(super) fn removable(inventory: &Inventory) -> Self {
         let mut items = Self::default();
-        for inspected in &inventory.locks {
-            let lock = &inspected.lock;
+        for lock in &inventory.locks {
             let name = lock.lock.as_str();
 
             items.add(ItemKind::Waiters, name, lock.queue_length);
-            if is_in_min_hold(inspected) {
+            if is_in_min_hold(lock) {
                 items.add(ItemKind::MinimumHolds, name, 1);
             }
             if lock.value.is_some() {
@@ -105,12 +104,10 @@ impl Items {
             self.add(ItemKind::Freezes, &freeze.name, 1);
         }
 
-        for inspected in &inventory.locks {
-            let lock = &inspected.lock;
-
+        for lock in &inventory.locks {
             // The force release of a lease that can expire starts a lock-delay.
             let can_expire = lock.holders.iter().any(|holder| holder.remaining_ms.is_some());
-            if can_expire || is_in_lock_delay(inspected) {
+            if can_expire || is_in_lock_delay(lock) {
                 self.add(ItemKind::LockDelays, &lock.lock, 1);
             }
 
@@ -118,9 +115,9 @@ impl Items {
             // explains why the lock is listed: a build number, a use, or being closed for a
             // lock-delay or a minimum hold time.
             let is_used = lock.held || lock.queue_length > 0 || lock.value.is_some();
-            if inspected.newest_build.is_some() {
+            if lock.newest_build.is_some() {
                 self.add(ItemKind::BuildNumbers, &lock.lock, 1);
-            } else if !is_used && !is_closed(inspected) {
+            } else if !is_used && !is_closed(lock) {
                 self.add(ItemKind::TickRecords, &lock.lock, 1);
             }
         }

@@ -23,9 +23,6 @@ const PEER_PORT: u16 = 7401;
 
 /// The advice in the first line of a file.
 const EDIT_ADVICE: &str = "Edit this file in the CA's directory, and copy it to the node.";
-/// The advice in the files of releases up to 0.5.0.
-const FORMER_EDIT_ADVICE: &str =
-    "`oarlock pki node` overwrites this file, so edit the copy on the node.";
 
 /// The settings of an existing file that depend on the certificates, with their positions. Each has
 /// a default or an environment variable, so a file may omit it.
@@ -237,7 +234,6 @@ impl ExistingFile {
         text.replace(&format!("# Node {former_id} of"), &format!("# Node {id} of"))
             .replace(&format!("node-{former_id}.crt"), &format!("node-{id}.crt"))
             .replace(&format!("node-{former_id}.key"), &format!("node-{id}.key"))
-            .replace(FORMER_EDIT_ADVICE, EDIT_ADVICE)
     }
 
     /// Sets `node_id` and `members`. Adds them if they are missing, because a restore needs both.
@@ -368,7 +364,7 @@ mod tests {
     #[test]
     fn update_follows_new_host_or_id() {
         let old = [member(1, "10.0.0.1")];
-        let existing = generated(&old[0], &old).replace(EDIT_ADVICE, FORMER_EDIT_ADVICE);
+        let existing = generated(&old[0], &old);
         for new in [[member(1, "locks.example.com")], [member(14, "10.0.0.1")]] {
             assert_eq!(updated(existing.clone(), "10.0.0.1", &new), generated(&new[0], &new));
         }

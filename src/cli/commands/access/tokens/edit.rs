@@ -27,7 +27,7 @@ pub(crate) struct EditArgs {
     name: String,
     /// Permission to grant, as in `oarlock tokens create`. Can be repeated, and replaces all
     /// present permissions
-    #[arg(long = "permission", alias = "right", value_name = "VERB[:PREFIX]", group = "settings")]
+    #[arg(long = "permission", value_name = "VERB[:PREFIX]", group = "settings")]
     rights: Vec<String>,
     /// Quota of requests per second, per node. Renewals and releases do not count
     #[arg(long, value_name = "N", group = "settings", value_parser = parser(Resource::Requests))]

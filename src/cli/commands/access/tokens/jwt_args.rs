@@ -45,7 +45,7 @@ pub(super) fn parse_extension(text: &str) -> Result<Duration, String> {
     duration::between(0, JWT_EXTENSION_MS_MAX)(text)
 }
 
-/// Returns an extension as a request has it. Zero is omitted, so that older nodes accept it.
+/// Returns an extension as a request has it. Zero is omitted.
 pub(super) fn extension_field(extension: Duration) -> Option<u64> {
     Some(ms(extension)).filter(|extension_ms| *extension_ms > 0)
 }

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use oarlock_client::ClientError;
-use oarlock_client::wire::{AccessTokenInfo, CredentialInfo, IdentitySettings, JwtConditions};
+use oarlock_client::wire::{AccessTokenInfo, IdentitySettings};
 use oarlock_service::identity::accounts::Resource;
 use serde::Serialize;
 
@@ -30,18 +29,10 @@ struct ListedToken {
     info: AccessTokenInfo,
     /// All quotas by name. `info` has only those that can be set when a token is created.
     quotas: BTreeMap<&'static str, u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    jwt: Option<JwtConditions>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    jwt_extension_ms: Option<u64>,
-    /// Whether any user of github.com or gitlab.com can meet the conditions.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    open: bool,
 }
 
 impl ListedToken {
-    fn new(credential: CredentialInfo, identities: &[IdentitySettings]) -> Self {
-        let CredentialInfo { info, jwt, jwt_extension_ms, open, .. } = credential;
+    fn new(info: AccessTokenInfo, identities: &[IdentitySettings]) -> Self {
         let identity = identities.iter().find(|identity| identity.name == info.name);
 
         let mut quotas = BTreeMap::new();
@@ -50,13 +41,13 @@ impl ListedToken {
                 quotas.insert(resource.label(), quota);
             }
         }
-        Self { info, quotas, jwt, jwt_extension_ms, open }
+        Self { info, quotas }
     }
 
     /// Describes the conditions for a JWT. Returns `None` for any other kind of credential.
     fn conditions_text(&self) -> Option<String> {
-        let conditions = jwt_args::describe(self.jwt.as_ref()?, self.jwt_extension_ms);
-        let warning = if self.open { "warning: open to any user of the issuer; " } else { "" };
+        let conditions = jwt_args::describe(self.info.jwt.as_ref()?, self.info.jwt_extension_ms);
+        let warning = if self.info.open { "warning: open to any user of the issuer; " } else { "" };
         Some(format!("{warning}{conditions}"))
     }
 
@@ -69,7 +60,7 @@ impl ListedToken {
     }
 
     fn kind(&self) -> &'static str {
-        match self.jwt {
+        match self.info.jwt {
             Some(_) => "jwt",
             None if self.info.certificate => "certificate",
             None => "token",
@@ -105,14 +96,10 @@ fn quota_of(
 
 pub(super) async fn list(globals: &GlobalArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let mut credentials = client.list_credentials().await?.tokens;
-    credentials.sort_by(|one, other| one.info.name.cmp(&other.info.name));
+    let mut credentials = client.tokens().await?.tokens;
+    credentials.sort_by(|one, other| one.name.cmp(&other.name));
 
-    let identities = match client.identities().await {
-        // An older release stores no identities.
-        Err(ClientError::Refused(problem)) if problem.status == 404 => Vec::new(),
-        response => response?.identities,
-    };
+    let identities = client.identities().await?.identities;
 
     let tokens = credentials
         .into_iter()
@@ -180,7 +167,7 @@ fn conditions_table(tokens: &[ListedToken], screen: &Screen) -> String {
     let mut rows = Vec::new();
     for token in tokens {
         if let Some(conditions) = token.conditions_text() {
-            let style = if token.open { Style::Alarm } else { Style::Plain };
+            let style = if token.info.open { Style::Alarm } else { Style::Plain };
             rows.push([(Style::Strong, token.info.name.clone()), (style, conditions)]);
         }
     }

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use oarlock_client::wire::{AccessToken, AccessTokenRequest, CredentialRequest};
+use oarlock_client::wire::{AccessToken, AccessTokenRequest};
 use oarlock_crypto::hex;
 use oarlock_service::gateway::admin::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 use oarlock_service::identity::auth::access_token;
@@ -92,7 +92,7 @@ pub(crate) struct CreateTokenArgs {
     /// Permission to grant: `acquire`, `inspect` or `force`, on all locks or on those with the name
     /// prefix PREFIX; or `backup` or `admin`. Can be repeated [default: the stored permissions of
     /// the identity]
-    #[arg(long = "permission", alias = "right", value_name = "VERB[:PREFIX]")]
+    #[arg(long = "permission", value_name = "VERB[:PREFIX]")]
     rights: Vec<String>,
     /// Lifetime of the access token [default: unlimited]
     #[arg(long, value_parser = duration::between(TTL_MS_MIN, TTL_MS_MAX))]
@@ -139,7 +139,7 @@ pub(crate) async fn run(globals: &GlobalArgs, command: TokensCommand) -> Result<
 
 /// Creates a credential for an access token, a client certificate or a JWT, and prints it.
 async fn create(globals: &GlobalArgs, args: CreateTokenArgs) -> Result<(), CliError> {
-    let settings = AccessTokenRequest {
+    let request = AccessTokenRequest {
         name: args.name,
         rights: args.rights,
         certificate: args.certificate.then_some(true),
@@ -149,18 +149,17 @@ async fn create(globals: &GlobalArgs, args: CreateTokenArgs) -> Result<(), CliEr
         streams: args.streams,
         locks: args.locks,
         sessions: args.sessions,
+        jwt_extension_ms: args.jwt.extension_ms(),
+        jwt: args.jwt.conditions()?,
     };
-    let extension_ms = args.jwt.extension_ms();
-    let mut request = CredentialRequest::new(settings, args.jwt.conditions()?);
-    request.jwt_extension_ms = extension_ms;
 
-    let issued = globals.client().create_credential(&request).await?;
-    let conditions = request.jwt.as_ref().map(|jwt| jwt_args::describe(jwt, extension_ms));
-    show_new_token(globals, &issued.token, conditions.as_deref());
+    let issued = globals.client().create_token(&request).await?;
+    let conditions =
+        request.jwt.as_ref().map(|jwt| jwt_args::describe(jwt, request.jwt_extension_ms));
+    show_new_token(globals, &issued, conditions.as_deref());
 
-    // The token may have inherited the permissions of its identity, so those in the response are
-    // preferred. An older node does not return them, which leaves only the requested ones.
-    let rights = if issued.rights.is_empty() { &request.settings.rights } else { &issued.rights };
+    // The token may have inherited the permissions of its identity.
+    let rights = &issued.rights;
     let descriptions: Vec<String> = rights.iter().map(|right| describe_permission(right)).collect();
     note(&format!("Permissions: {}", descriptions.join(", ")));
 

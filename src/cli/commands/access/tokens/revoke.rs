@@ -44,7 +44,7 @@ pub(super) async fn revoke(globals: &GlobalArgs, id_or_name: &str) -> Result<(),
 
     // The tokens are revoked one by one. The caller would lose its permission halfway, possibly as
     // the last administrator. With a single token, there is no halfway.
-    if token_ids.len() > 1 && client.credential().await?.name.as_deref() == Some(name) {
+    if token_ids.len() > 1 && client.whoami().await?.name.as_deref() == Some(name) {
         return Err(CliError::usage(format!(
             "`{name}` is your own identity; revoke its tokens by ID, or as another administrator"
         )));

@@ -10,7 +10,7 @@ use oarlock_service::rpc::messages::identities_write_time;
 
 use crate::cli::CliError;
 
-/// The size of a request that nodes of every release accept.
+/// The size of a request that any proxy can be expected to accept.
 const PORTABLE_BYTES_MAX: usize = 64 * 1024;
 
 /// The changes that the cluster has made or would make, ordered by name.
@@ -91,15 +91,15 @@ fn dry_run_error(error: ClientError, request: &IdentitiesRequest) -> CliError {
         ClientError::Refused(problem) => problem.kind == "body-too-large",
         // A node closes the connection if a request is far too large, so its response can be lost.
         ClientError::Unknown(_) | ClientError::Protocol(_) => true,
-        ClientError::Unreachable(_) | ClientError::Insecure(_) => false,
+        _ => false,
     };
     if !may_be_too_large || request_bytes <= PORTABLE_BYTES_MAX {
         return error.into();
     }
 
     let advice = format!(
-        "nothing was changed. The identities need a request of {} KiB. Nodes accept 10 MiB from \
-         release 0.4.0 on, and 64 KiB before; upgrade older nodes, and check the limit of any proxy",
+        "nothing was changed. The identities need a request of {} KiB. Nodes accept 10 MiB; \
+         check the limit of any proxy",
         request_bytes.div_ceil(1024)
     );
     with_advice(error, &advice)
@@ -121,15 +121,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_check_of_large_request_suggests_upgrade() {
+    fn failed_check_of_large_request_names_the_limit() {
         let small = IdentitiesRequest::default();
         let mut large = IdentitiesRequest::default();
         large.remove = vec!["x".repeat(64); 1_000];
         let rejected =
             |kind| ClientError::Refused(Problem::new(kind, "", 400, String::new()).into());
         let lost = || ClientError::Unknown("broken pipe".to_owned());
-        let suggests =
-            |error, request| dry_run_error(error, request).message.contains("upgrade older");
+        let suggests = |error, request| dry_run_error(error, request).message.contains("10 MiB");
         assert!(suggests(rejected("body-too-large"), &large) && suggests(lost(), &large));
         assert!(!suggests(rejected("bad-request"), &large));
         assert!(!suggests(lost(), &small));

@@ -148,7 +148,7 @@ pub(super) fn rejections(usage: Option<&Usage>) -> Option<Finding> {
     let Some(usage) = usage else {
         return Some(warn(
             "not checked: no ready node reports the usage by identity",
-            "fix the other findings or finish the upgrade, then run the doctor again",
+            "fix the other findings, then run the doctor again",
         ));
     };
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use oarlock_client::wire::{Comparison, Stoppage, Usage};
 
-use super::metrics::number;
 use super::reachability::{START_VOTERS_ADVICE, reachable};
 use super::reports::{
     self, DETAILS_DEADLINE, NodeReport, best_view, cluster_views, comma_separated, member_ids,
@@ -34,9 +33,6 @@ const LAG_WARN_ENTRIES: u64 = 10_000;
 
 /// Age of a comparison of states that causes a warning. The leader repeats it every 5 s.
 const COMPARISON_WARN_MS: u64 = 30_000;
-
-/// The leader's metric that counts members whose state has diverged.
-const DIVERGED_METRIC: &str = "oarlock_members_different";
 
 /// Queries the nodes of a running cluster, and checks what they report.
 pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
@@ -95,7 +91,7 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
 }
 
 /// Fetches the usage by identity from a ready node. Returns `None` if there is none, or if the node
-/// does not report it, as in an older release.
+/// does not report it.
 async fn usage(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<Usage> {
     let node =
         reports.iter().find(|report| report.cluster.as_ref().is_ok_and(|view| view.ready))?;
@@ -225,7 +221,7 @@ fn grants(alarms: &Result<Vec<Stoppage>, String>) -> Finding {
         }
         Err(reason) => warn(
             format!("cannot determine whether the leader grants locks: {reason}"),
-            "fix the other findings or finish the upgrade, then run the doctor again",
+            "fix the other findings, then run the doctor again",
         ),
     }
 }
@@ -292,18 +288,12 @@ fn states(reports: &[NodeReport]) -> Finding {
         voters.filter(|voter| condition(voter)).map(|voter| voter.node_id).collect()
     };
 
-    // `comparisons` has the result of the leader's latest comparison with each voter. The leader of
-    // a release before 0.5.0 reports only a count of those that differ, as a metric.
+    // `comparisons` has the result of the leader's latest comparison with each voter.
     let different = nodes_where(|voter| voter.differs);
-    let count = reports.iter().filter_map(|report| number(&report.metrics, DIVERGED_METRIC)).max();
-    let difference = if different.is_empty() {
-        count.filter(|count| *count > 0).map(|count| format!("{count}; see the leader's log"))
-    } else {
-        Some(format!("node {}", comma_separated(&different)))
-    };
-    if let Some(members) = difference {
+    if !different.is_empty() {
+        let members = comma_separated(&different);
         return fail(
-            format!("members whose state differs from the leader's: {members}"),
+            format!("members whose state differs from the leader's: node {members}"),
             "replace them one at a time. If no locks are granted, see \"Members whose states \
              differ\" in docs/operations/backup.md",
         );
@@ -312,7 +302,7 @@ fn states(reports: &[NodeReport]) -> Finding {
     if comparisons.is_none() {
         return warn(
             "not checked: no leader reports when it has compared the states",
-            "see the checks `reachable` and `leader`, or finish the upgrade",
+            "see the checks `reachable` and `leader`",
         );
     }
     let uncompared = nodes_where(|voter| voter.age_ms.is_none_or(|age| age > COMPARISON_WARN_MS));
@@ -324,7 +314,7 @@ fn states(reports: &[NodeReport]) -> Finding {
                 COMPARISON_WARN_MS / 1_000
             ),
             "this is normal for a few seconds after an election or a promotion; otherwise, see the \
-             checks `links` and `members`, or finish the upgrade",
+             checks `links` and `members`",
         );
     }
     if member_ids(reports).len() == 1 {
@@ -346,7 +336,7 @@ async fn level(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<Finding> 
     let Some(level) = level_at(globals, &report.address).await else {
         return Some(warn(
             "not checked: cannot read the feature level",
-            "fix the other findings or finish the upgrade, then run the doctor again",
+            "fix the other findings, then run the doctor again",
         ));
     };
 
@@ -433,11 +423,5 @@ mod tests {
         assert_eq!(compared(Some(40_000), false).verdict, Verdict::Warn);
         assert_eq!(compared(None, false).verdict, Verdict::Warn);
         assert!(compared(Some(40_000), true).found.ends_with("differs from the leader's: node 2"));
-
-        let older_leader = |count| {
-            let metrics = format!("{DIVERGED_METRIC} {count}\n");
-            states(&[NodeReport { metrics, ..node(1, |_| ()) }]).verdict
-        };
-        assert_eq!([older_leader(0), older_leader(2)], [Verdict::Warn, Verdict::Fail]);
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oarlock_client::{Client, ClientError, Identity, Options, dial, resolve};
+use oarlock_client::{Client, ClientError, Identity, ListOptions, Options, dial, resolve};
 use oarlock_node::FirstStart;
 use oarlock_node::config::Config;
 use oarlock_observe::audit::rotation::{Retention, UNBOUNDED_ADVICE};
@@ -116,7 +116,7 @@ fn apply_unit_data_dir(path: &Path, config: &mut Config) -> Option<Finding> {
     Some(warn(
         format!("{} has no data_dir; under systemd it is {STATE_DIRECTORY}", path.display()),
         format!(
-            "set data_dir = \"{STATE_DIRECTORY}\", because earlier releases do not default to it"
+            "set data_dir = \"{STATE_DIRECTORY}\", because other commands do not default to it"
         ),
     ))
 }
@@ -304,7 +304,7 @@ async fn probe_anonymous_access(config: &Config, ca: Option<Vec<u8>>) -> Anonymo
     let client = Client::new(Options { endpoints, deadline: CONNECT_DEADLINE, identity });
 
     // A stale read works without a leader.
-    match client.list_stale("", None).await {
+    match client.list("", ListOptions { stale: true, ..ListOptions::default() }).await {
         Ok(_) => AnonymousAccess::Allowed,
         Err(ClientError::Refused(problem)) if problem.status == 401 => AnonymousAccess::Refused,
         Err(_) => AnonymousAccess::Unresponsive,

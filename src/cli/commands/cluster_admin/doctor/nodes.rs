@@ -22,11 +22,8 @@ const STALLED_METRIC: &str = "oarlock_commit_stalled";
 const STORE_HANGS_METRIC: &str = "oarlock_view_hangs";
 /// The metric that is 1 if the disk is nearly full.
 const DISK_METRIC: &str = "oarlock_disk_low";
-/// A metric that only those releases have whose diagnostics report a hung disk.
-const DISK_HUNG_METRIC: &str = "oarlock_disk_hung";
 
 pub(super) fn examine(reports: &[NodeReport]) -> Vec<Check> {
-    // An older release may lack a metric.
     let by_metric = |finding, metric: &str| {
         unless_incomplete(finding, reports, |report| number(&report.metrics, metric).is_some())
     };
@@ -113,13 +110,6 @@ fn disks(reports: &[NodeReport]) -> Finding {
     }
     if !problems.is_empty() {
         return warn(problems.join("; "), remedies.join("; "));
-    }
-
-    if reports.iter().any(|report| {
-        number(&report.metrics, DISK_METRIC).is_some()
-            && number(&report.metrics, DISK_HUNG_METRIC).is_none()
-    }) {
-        return pass("no node reports a full disk; nodes up to 0.5.0 cannot report a hung one");
     }
     pass("no node reports a full or hung disk")
 }

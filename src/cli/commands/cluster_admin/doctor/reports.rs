@@ -119,11 +119,10 @@ pub(super) fn unless_incomplete(
         return finding;
     }
 
-    // A node that responded without the data withholds it, is behind a load balancer, or is too old
-    // to report it.
+    // A node that responded without the data withholds it, or is behind a load balancer.
     let advice = if cluster_views(reports).any(|view| unchecked.contains(&view.node_id)) {
         "pass an endpoint for each node (its admin_address, if it has one) and an access token with \
-         the `inspect` permission, or finish the upgrade"
+         the `inspect` permission"
     } else {
         "see the check `reachable`"
     };

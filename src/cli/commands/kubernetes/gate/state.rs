@@ -38,19 +38,18 @@ impl GateState {
     ) -> Result<Self, ClientError> {
         let mut requests = Vec::new();
         for lock in locks {
-            requests.push(client.inspect_all(lock, LINEARIZABLE));
+            requests.push(client.inspect(lock, LINEARIZABLE));
         }
         let responses: Vec<_> = stream::iter(requests).buffered(READS_MAX).try_collect().await?;
 
         let mut freezes_by_token = BTreeMap::new();
         let mut holder_tokens = BTreeSet::new();
-        for inspected in responses {
+        for lock in responses {
             // A freeze of a prefix can cover multiple locks, and must be described only once.
-            for freeze in inspected.freezes {
+            for freeze in lock.freezes {
                 freezes_by_token.insert(freeze.token, freeze);
             }
 
-            let lock = inspected.lock;
             for holder in &lock.holders {
                 if may_deploy(&holder.metadata) {
                     holder_tokens.insert(holder.token);

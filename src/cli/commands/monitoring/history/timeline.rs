@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
+use oarlock_client::ListOptions;
 use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
 use crate::cli::CliError;
@@ -56,7 +57,18 @@ pub(crate) async fn show(
         // `/` means all locks. No name starts with a slash, so their prefix is the empty one.
         let prefix = if name == "/" { "" } else { name };
         let cursor = None;
-        client.list_visible(prefix, LOCKS_MAX, cursor).await?.page.locks
+        client
+            .list(
+                prefix,
+                ListOptions {
+                    limit: Some(LOCKS_MAX),
+                    cursor,
+                    partial: true,
+                    ..ListOptions::default()
+                },
+            )
+            .await?
+            .locks
     } else {
         vec![client.inspect(name, LINEARIZABLE).await?]
     };

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use oarlock_client::wire::{
     Freeze, Freezes, Holder, Lock, Mode, Overview, OverviewLock, Plan, PlanState, Staleness,
 };
-use oarlock_client::{Client, ClientError};
+use oarlock_client::{Client, ClientError, OverviewOptions};
 use oarlock_core::command::KEPT_KEY;
 use tokio::time::timeout;
 
@@ -77,7 +77,13 @@ impl Board {
         client: &Client,
         args: &ListArgs,
     ) -> Result<Option<Self>, CliError> {
-        let mut overview = match client.overview_with_runs(&args.prefix, args.limit).await {
+        let mut overview = match client
+            .overview(
+                &args.prefix,
+                OverviewOptions { skip: None, limit: Some(args.limit), runs: true },
+            )
+            .await
+        {
             Ok(overview) => overview,
             Err(ClientError::Refused(problem)) if problem.kind == "not-found" => return Ok(None),
             Err(error) => return Err(error.into()),
@@ -325,7 +331,12 @@ async fn find_fresh_overview(globals: &GlobalArgs, args: &ListArgs) -> Option<Ov
     let addresses = globals.addresses();
     let requests = addresses.iter().map(async |address| {
         let client = globals.client_at(address, STALE_READ_TIMEOUT);
-        client.overview_with_runs(&args.prefix, args.limit).await
+        client
+            .overview(
+                &args.prefix,
+                OverviewOptions { skip: None, limit: Some(args.limit), runs: true },
+            )
+            .await
     });
     join_all(requests).await.into_iter().flatten().find(is_fresh)
 }
@@ -335,7 +346,7 @@ async fn find_fresh_overview(globals: &GlobalArgs, args: &ListArgs) -> Option<Ov
 async fn read_delays(client: &Client, overview: &Overview) -> BTreeMap<String, DelayCause> {
     let requests = delayed_locks(overview).take(INSPECTED_MAX).map(async |entry| {
         let name = &entry.lock.lock;
-        (name, timeout(STALE_READ_TIMEOUT, client.inspect_all(name, STALE)).await)
+        (name, timeout(STALE_READ_TIMEOUT, client.inspect(name, STALE)).await)
     });
 
     let mut delays = BTreeMap::new();

@@ -5,8 +5,8 @@
 
 use std::fmt::Write as _;
 
-use oarlock_client::Client;
-use oarlock_client::wire::{InspectedLock, ListedLocks};
+use oarlock_client::wire::Lock;
+use oarlock_client::{Client, ListOptions, OverviewOptions};
 use serde::Serialize;
 
 use crate::cli::CliError;
@@ -51,11 +51,10 @@ pub(crate) async fn show(globals: &GlobalArgs, prefix: &str) -> Result<(), CliEr
 
     let mut graph = Graph { edges: Vec::new(), is_incomplete: contended.is_incomplete };
     for name in &contended.names {
-        let inspected = client.inspect_all(name, LINEARIZABLE).await?;
-        graph.edges.extend(edges_of(globals, &inspected));
+        let lock = client.inspect(name, LINEARIZABLE).await?;
+        graph.edges.extend(edges_of(globals, &lock));
 
         // A response lists only the start of a long queue.
-        let lock = &inspected.lock;
         graph.is_incomplete |= lock.queue_length > lock.waiters.len() as u64;
     }
 
@@ -81,20 +80,32 @@ async fn find_contended_locks(client: &Client, prefix: &str) -> Result<Contended
     let mut cursor = None;
     let mut page_count = 0;
     loop {
-        let ListedLocks { page, only: visible_prefixes, .. } =
-            client.list_visible(prefix, PAGE_SIZE, cursor.as_deref()).await?;
+        let page = client
+            .list(
+                prefix,
+                ListOptions {
+                    limit: Some(PAGE_SIZE),
+                    cursor: cursor.as_deref(),
+                    partial: true,
+                    ..ListOptions::default()
+                },
+            )
+            .await?;
+        let visible_prefixes = page.only;
         let contended = page.locks.into_iter().filter(|lock| lock.queue_length > 0);
         names.extend(contended.map(|lock| lock.lock));
         cursor = page.cursor;
         page_count += 1;
 
-        // With many locks, the first page (offset 0) of the overview finds the queues in one
-        // request, because it lists them first. Earlier releases do not support it, and the scan
-        // then continues.
-        if page_count == 1
-            && cursor.is_some()
-            && let Ok(overview) = client.overview(prefix, 0, PAGE_SIZE).await
-        {
+        // With many locks, the first page of the overview finds the queues in one
+        // request, because it lists them first.
+        if page_count == 1 && cursor.is_some() {
+            let overview = client
+                .overview(
+                    prefix,
+                    OverviewOptions { limit: Some(PAGE_SIZE), ..OverviewOptions::default() },
+                )
+                .await?;
             let contended = overview.locks.into_iter().filter(|entry| entry.lock.queue_length > 0);
             names = contended.map(|entry| entry.lock.lock).collect();
             // One page has no more than `LOCKS_MAX` locks. It is ordered by the longest wait, and
@@ -116,10 +127,9 @@ async fn find_contended_locks(client: &Client, prefix: &str) -> Result<Contended
 }
 
 /// Returns one edge for each waiter of the lock.
-fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> Vec<Edge> {
-    let lock = &inspected.lock;
+fn edges_of(globals: &GlobalArgs, lock: &Lock) -> Vec<Edge> {
     // The obstacle explains the wait if the lock has no holder, as during a freeze.
-    let obstacle = describe_obstacle(inspected);
+    let obstacle = describe_obstacle(lock);
     let held_by: Vec<String> = lock
         .holders
         .iter()
@@ -141,15 +151,15 @@ fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> Vec<Edge> {
 }
 
 /// Describes what keeps the waiters from a lock that has no holder.
-fn describe_obstacle(inspected: &InspectedLock) -> String {
+fn describe_obstacle(lock: &Lock) -> String {
     let mut causes = Vec::new();
-    if !inspected.freezes.is_empty() {
-        causes.push(format!("frozen: {}", frozen(&inspected.freezes, &Clock::local())));
+    if !lock.freezes.is_empty() {
+        causes.push(format!("frozen: {}", frozen(&lock.freezes, &Clock::local())));
     }
-    if let Some(why) = &inspected.lock.why
+    if let Some(why) = &lock.why
         && let Some(remaining_ms) = why.reopens_in_ms
     {
-        causes.push(DelayCause::of(inspected).describe(remaining_ms));
+        causes.push(DelayCause::of(lock).describe(remaining_ms));
     }
 
     // A request for multiple locks stays first in this queue until it can get all of them.

@@ -139,7 +139,7 @@ fn fingerprint(listing: &ListResult) -> Vec<String> {
     match listing {
         ListResult::Board(board) => board.fingerprint(),
         ListResult::Page(listed, delays) => {
-            listed.page.locks.iter().map(lock_fingerprint).chain(delays.keys().cloned()).collect()
+            listed.locks.iter().map(lock_fingerprint).chain(delays.keys().cloned()).collect()
         }
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use clap::Args;
-use oarlock_client::Client;
-use oarlock_client::wire::{ListedLocks, who};
+use oarlock_client::wire::{Locks, who};
+use oarlock_client::{Client, ListOptions, OverviewOptions};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -82,7 +82,7 @@ pub(crate) async fn list(globals: &GlobalArgs, args: ListArgs) -> Result<(), Cli
 enum ListResult {
     Board(Box<Board>),
     /// A plain page of locks, for scripts and for nodes that do not support overviews.
-    Page(ListedLocks, Delays),
+    Page(Locks, Delays),
 }
 
 /// The cause and the remaining milliseconds of each lock's delay, by lock name.
@@ -101,8 +101,18 @@ impl ListResult {
         }
 
         // Only the text output shows delays, and only for locks that are not held.
-        let listing = client.list_visible(&args.prefix, args.limit, args.cursor.as_deref()).await?;
-        let needs_delays = !globals.is_json() && listing.page.locks.iter().any(|lock| !lock.held);
+        let listing = client
+            .list(
+                &args.prefix,
+                ListOptions {
+                    limit: Some(args.limit),
+                    cursor: args.cursor.as_deref(),
+                    partial: true,
+                    ..ListOptions::default()
+                },
+            )
+            .await?;
+        let needs_delays = !globals.is_json() && listing.locks.iter().any(|lock| !lock.held);
         let delays =
             if needs_delays { read_delays(client, &args.prefix).await } else { Delays::new() };
         Ok(Self::Page(listing, delays))
@@ -127,8 +137,14 @@ impl ListResult {
 /// delay keeps a lock without holders unavailable: it is either a lock-delay, or the rest of a
 /// minimum hold time (`in_shortest_hold`).
 async fn read_delays(client: &Client, prefix: &str) -> Delays {
-    // Read the first page (offset 0). If that fails, the listing is still useful without delays.
-    let overview = match client.overview(prefix, 0, OVERVIEW_LOCKS_MAX).await {
+    // Read the first page. If that fails, the listing is still useful without delays.
+    let overview = match client
+        .overview(
+            prefix,
+            OverviewOptions { limit: Some(OVERVIEW_LOCKS_MAX), ..OverviewOptions::default() },
+        )
+        .await
+    {
         Ok(overview) => overview,
         Err(error) => {
             warn(&format!("cannot check which locks are in lock-delay: {error}"));
@@ -151,7 +167,7 @@ async fn read_delays(client: &Client, prefix: &str) -> Delays {
         if !entry.lock.held
             && let Some(remaining_ms) = entry.reopens_in_ms
         {
-            let cause = if entry.in_shortest_hold {
+            let cause = if entry.lock.in_shortest_hold {
                 DelayCause::MinimumHold
             } else {
                 DelayCause::LockDelay
@@ -163,9 +179,9 @@ async fn read_delays(client: &Client, prefix: &str) -> Delays {
 }
 
 /// Formats the plain text output. Scripts parse it, so a delay follows after the last column.
-fn format_listing(listing: &ListedLocks, delays: &Delays) -> String {
+fn format_listing(listing: &Locks, delays: &Delays) -> String {
     let mut text = String::new();
-    for lock in &listing.page.locks {
+    for lock in &listing.locks {
         let owner = match lock.holders.first() {
             Some(holder) => who(&holder.owner, &holder.metadata),
             None => "-".into(),
@@ -182,7 +198,7 @@ fn format_listing(listing: &ListedLocks, delays: &Delays) -> String {
         text.push('\n');
     }
 
-    if let Some(cursor) = &listing.page.cursor {
+    if let Some(cursor) = &listing.cursor {
         let _ = writeln!(text, "more: --cursor '{cursor}'");
     }
     if text.is_empty() {

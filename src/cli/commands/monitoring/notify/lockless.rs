@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::InspectedLock;
+use oarlock_client::wire::Lock;
 use tokio::time::sleep;
 
 use super::cursor::{self, Cursor};
@@ -99,15 +99,14 @@ async fn wait_until_unblocked(watcher: &EventWatcher<'_>, instance_id: &str) {
 }
 
 /// Inspects the lock after one poll interval. Returns `None` if the request fails.
-async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<InspectedLock> {
+async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<Lock> {
     sleep(POLL_INTERVAL).await;
-    watcher.client.inspect_all(watcher.lock.name, LINEARIZABLE).await.ok()
+    watcher.client.inspect(watcher.lock.name, LINEARIZABLE).await.ok()
 }
 
 /// Returns the reason why no instance can acquire the notifier's lock, if this instance is the one
 /// that has to post notifications without it.
-fn reason_to_post(inspected: &InspectedLock, instance_id: &str) -> Option<String> {
-    let lock = &inspected.lock;
+fn reason_to_post(lock: &Lock, instance_id: &str) -> Option<String> {
     // If the current holder has written a cursor (its position in the event stream) as the value,
     // it is a notifier, which posts. Notifiers of every release do so as soon as they acquire the
     // lock.
@@ -139,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn lock(value: &str, is_current: bool, waiters: &[Value]) -> InspectedLock {
+    fn lock(value: &str, is_current: bool, waiters: &[Value]) -> Lock {
         let waiter = |metadata| {
             json!({ "owner": "o", "mode": "exclusive", "position": 1, "waiting_ms": 1, "attached": true,
                 "metadata": metadata })

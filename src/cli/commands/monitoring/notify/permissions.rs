@@ -4,7 +4,7 @@
 //! needed.
 
 use oarlock_client::wire::{AcquireRequest, DryRun, Terms, TtlMs, WithTerms};
-use oarlock_client::{Client, ClientError};
+use oarlock_client::{Client, ClientError, ListOptions};
 
 use super::{LOCK_PREFIX, NotifyArgs, TTL};
 use crate::cli::CliError;
@@ -28,7 +28,12 @@ pub(super) async fn choose_lock(
 ) -> Result<String, CliError> {
     // A listing names the visible prefixes only if they do not cover the requested one.
     let (limit, cursor) = (1, None);
-    let listing = client.list_visible(&args.prefix, limit, cursor).await?;
+    let listing = client
+        .list(
+            &args.prefix,
+            ListOptions { limit: Some(limit), cursor, partial: true, ..ListOptions::default() },
+        )
+        .await?;
     if !listing.only.is_empty() {
         return Err(CliError::usage(PARTIAL_ACCESS));
     }

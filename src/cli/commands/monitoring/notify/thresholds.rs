@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use oarlock_client::Client;
 use oarlock_client::wire::Lock;
+use oarlock_client::{Client, ListOptions};
 
 use super::message::{self, BATCH_MAX, Notification};
 use super::{NotifyArgs, is_notifier_lock};
@@ -57,7 +57,16 @@ impl ThresholdTracker {
         let mut scan = ThresholdScan::new(self);
         let mut cursor = None;
         loop {
-            let page = client.list(&args.prefix, PAGE_SIZE, cursor.as_deref()).await?;
+            let page = client
+                .list(
+                    &args.prefix,
+                    ListOptions {
+                        limit: Some(PAGE_SIZE),
+                        cursor: cursor.as_deref(),
+                        ..ListOptions::default()
+                    },
+                )
+                .await?;
             for lock in &page.locks {
                 // A notifier's own lock is held and waited for permanently, which is no problem.
                 if !is_notifier_lock(&lock.lock, own_lock_name) {

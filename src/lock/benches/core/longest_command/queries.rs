@@ -223,7 +223,7 @@ impl Bench {
             let id = RequestId(u128::MAX);
             let states = (machine.is_duplicate_request(id), machine.is_live_request(id));
             let leases = (machine.lease_of_request(id), machine.waiting_of_request(id));
-            (states, leases, machine.metadata_of_request(id))
+            (states, leases)
         });
     }
 
@@ -328,10 +328,9 @@ impl Bench {
             let stored = (machine.value(name).cloned(), machine.last_tick(name).cloned(), tick);
             let closed =
                 (machine.lock_delay_until(name), machine.is_in_min_hold(name, machine.now()));
-            let minimum = (machine.is_held_for_minimum(name), machine.min_hold_of_holder(name));
             let tokens = (machine.fence(name, Token(0)).err(), machine.tokens_of(name).next_back());
             let freezes = (machine.is_frozen(name, &build(0)), machine.freezes_over(name));
-            (stored, closed, minimum, tokens, freezes, machine.is_reserved(name))
+            (stored, closed, tokens, freezes, machine.is_reserved(name))
         });
         self.query("query the builds of a lock", |machine| {
             let options = build(0);

@@ -9,7 +9,6 @@ use oarlock_core::query::SessionView;
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
 use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::recent_grants::{HistoryScope, RecentSearch};
-use oarlock_core::time::MinHold;
 
 use super::previews::{preview, usage};
 use super::{
@@ -169,10 +168,6 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
         "delay" => vec![lock_delay(machine, words.plain(1))],
         "minimum" => {
             vec![machine.is_in_min_hold(&name(words.plain(1)), machine.now()).to_string()]
-        }
-        "held-for-minimum" => vec![machine.is_held_for_minimum(&name(words.plain(1))).to_string()],
-        "min-hold" => {
-            vec![or_none(machine.min_hold_of_holder(&name(words.plain(1))).map(MinHold::ms))]
         }
         "holder" => holder_named(machine, words.plain(1)),
         "holder-leases" => holder_leases(machine, words.plain(1)),

@@ -107,7 +107,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         method: "get", path: "/v1/locks/{name}", id: "inspect", group: "locks",
-        query: &["consistency"], body: Body::None, response: "InspectedLock", problems: &[],
+        query: &["consistency"], body: Body::None, response: "Lock", problems: &[],
         executor: Executor::Read,
     },
     Operation {
@@ -118,7 +118,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         method: "get", path: "/v1/locks", id: "list", group: "locks",
         query: &["prefix", "limit", "cursor", "consistency"], body: Body::None,
-        response: "ListedLocks", problems: &[], executor: Executor::Read,
+        response: "Locks", problems: &[], executor: Executor::Read,
     },
     Operation {
         method: "get", path: "/v1/overview", id: "overview", group: "locks",
@@ -349,13 +349,13 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         method: "post", path: "/v1/tokens", id: "create-access-token", group: "tokens", query: &[],
-        body: Body::Schema("AccessTokenRequest"), response: "IssuedToken",
+        body: Body::Schema("AccessTokenRequest"), response: "AccessToken",
         problems: &["access-tokens-full", "not-upgraded", "token-exists"],
         executor: Executor::Write,
     },
     Operation {
         method: "post", path: "/v1/tokens/init", id: "first-access-token", group: "tokens",
-        query: &[], body: Body::Schema("FirstTokenRequest"), response: "IssuedToken",
+        query: &[], body: Body::Schema("FirstTokenRequest"), response: "AccessToken",
         problems: &["access-tokens-full"], executor: Executor::Write,
     },
     Operation {

@@ -10,11 +10,7 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::http::handlers::failures::FailureResponse;
 use crate::http::handlers::locks::ForceReleaseResponse;
-use crate::http::handlers::members::MembersResponse;
-use crate::http::handlers::node::ClusterResponse;
-use crate::http::wire::error;
 use crate::http::wire::problems::PROBLEMS;
 
 /// Returns all schemas by name.
@@ -43,7 +39,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     requests.subschema_for::<wire::LeaderRequest>();
     requests.subschema_for::<wire::InvitationRequest>();
     requests.subschema_for::<wire::ReplaceRequest>();
-    requests.subschema_for::<wire::CredentialRequest>();
+    requests.subschema_for::<wire::AccessTokenRequest>();
     requests.subschema_for::<wire::IssuerRequest>();
     requests.subschema_for::<wire::FirstTokenRequest>();
     requests.subschema_for::<wire::IdentitiesRequest>();
@@ -108,12 +104,12 @@ fn add_holders(all: &mut Map<String, Value>, holder: &Value) {
 fn add_responses(responses: &mut SchemaGenerator) {
     responses.subschema_for::<wire::Lease>();
     responses.subschema_for::<wire::Leases>();
-    responses.subschema_for::<wire::InspectedLock>();
+    responses.subschema_for::<wire::Lock>();
     responses.subschema_for::<wire::Freezes>();
     responses.subschema_for::<wire::Frozen>();
     responses.subschema_for::<wire::Lifted>();
     responses.subschema_for::<wire::PlanRemoved>();
-    responses.subschema_for::<wire::ListedLocks>();
+    responses.subschema_for::<wire::Locks>();
     responses.subschema_for::<wire::Overview>();
     responses.subschema_for::<ForceReleaseResponse>();
     responses.subschema_for::<wire::Released>();
@@ -130,25 +126,25 @@ fn add_responses(responses: &mut SchemaGenerator) {
     responses.subschema_for::<wire::PastGrant>();
     responses.subschema_for::<wire::RecentGrants>();
     responses.subschema_for::<wire::Fence>();
-    responses.subschema_for::<ClusterResponse>();
+    responses.subschema_for::<wire::Cluster>();
     responses.subschema_for::<wire::Leader>();
     responses.subschema_for::<wire::BackupProgress>();
     responses.subschema_for::<wire::Level>();
     responses.subschema_for::<wire::Stoppages>();
-    responses.subschema_for::<MembersResponse>();
+    responses.subschema_for::<wire::Members>();
     responses.subschema_for::<wire::Invitation>();
     responses.subschema_for::<wire::MembersChanged>();
-    responses.subschema_for::<wire::IssuedToken>();
+    responses.subschema_for::<wire::AccessToken>();
     responses.subschema_for::<wire::Identities>();
     responses.subschema_for::<wire::IdentitiesChanged>();
     responses.subschema_for::<wire::Usage>();
-    responses.subschema_for::<wire::CredentialList>();
+    responses.subschema_for::<wire::AccessTokens>();
     responses.subschema_for::<wire::Issuers>();
     responses.subschema_for::<wire::IssuerChanged>();
     responses.subschema_for::<wire::AccessTokenRevoked>();
-    responses.subschema_for::<error::ProblemBody>();
+    responses.subschema_for::<wire::Problem>();
     responses.subschema_for::<wire::Staleness>();
-    responses.subschema_for::<FailureResponse>();
+    responses.subschema_for::<wire::FailureResponse>();
     responses.subschema_for::<wire::KeptReleased>();
 }
 

@@ -196,7 +196,7 @@ impl ApiError {
 
     /// Adds the run of the last tick.
     pub(in crate::http) fn with_tick(mut self, run: &TickRun) -> Self {
-        self.0.problem.extensions.tick = Some(Box::new(translate::tick(run)));
+        self.0.problem.tick = Some(Box::new(translate::tick(run)));
         self
     }
 
@@ -214,7 +214,7 @@ impl ApiError {
             span_ms(opens_in_ms),
         );
         let mut error = LOCK_HELD.error(detail).with_contention(contention, now);
-        error.0.problem.extensions.take_over_in_ms = Some(opens_in_ms);
+        error.0.problem.take_over_in_ms = Some(opens_in_ms);
         error
     }
 

@@ -1,14 +1,9 @@
-//! The current build opens the data that released builds stored. `tests/compat/released` has a
-//! recording of each release: three data directories, a backup, and the responses of its API.
-//!
-//! The recorded nodes know each other by their old addresses, which may be in use on this machine.
-//! The tests therefore open their stores without starting the nodes, and compare the state machine
-//! with the recorded responses. A restore discards the addresses, so the restore tests start real
-//! clusters and query their API.
+//! Opens the recorded stores without a node, and compares the state machine with the recorded
+//! responses and backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,6 +12,7 @@ use oarlock_core::command::{
     Acquire, Claim, Claims, Command, Entry, JobStart, LEVEL, LeaseLifetime, Mode, Operation,
     ReleaseKept,
 };
+use oarlock_core::feature_level::LEVEL_MIN;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Pipeline, RequestId, SessionId};
 use oarlock_core::machine::Machine;
@@ -24,7 +20,7 @@ use oarlock_core::outcome::{EndReason, Holder, Outcome, Rejection};
 use oarlock_core::query::history_search::HistorySearch;
 use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::{KeyView, LockView, SessionView, WaiterView};
-use oarlock_core::snapshot::RowKey;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::{Grace, LockDelay, Period, Ttl, Wait};
 use oarlock_service::identity::auth::credential::{AuthMethod, Credential, RECORDS};
 use oarlock_service::identity::auth::index::CredentialIndex;
@@ -38,28 +34,10 @@ use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use openraft::{EntryPayload, RaftLogReader};
 use serde_json::{Map, Value, json};
 
-use crate::cluster::backups::{restored, restored_with};
-
-/// Each released commit, with the feature level of its recording.
-const RELEASES: [(&str, u16); 8] = [
-    ("7118416", 1),
-    ("4e98346", 4),
-    ("31b3107", 5),
-    ("0a61229", 6),
-    ("90e2901", 7),
-    ("dfcfce9", 8),
-    ("a314128", 8),
-    ("0d52703", 9),
-];
-
-/// Recordings from this feature level on contain Redis keys and `features.json`.
-const LEVEL_OF_PAYLOADS: u16 = 3;
+use super::{LEVEL_OF_IDENTITIES, LEVEL_OF_PAYLOADS, NODES, Recording, copy_dir, recordings_dir};
 
 /// Recordings from this feature level on contain the file `starts`.
 const LEVEL_OF_INCARNATIONS: u16 = 6;
-
-/// Recordings from this feature level on contain identities and `usage.json`.
-const LEVEL_OF_IDENTITIES: u16 = 7;
 
 /// Recordings from this feature level on contain a release by name that has a request id.
 const LEVEL_OF_HOLDER_REQUESTS: u16 = 7;
@@ -76,102 +54,35 @@ const LEVEL_OF_EARLY_TICKS: u16 = 8;
 /// Recordings from this feature level on contain a waiter that has closed its connection.
 const LEVEL_OF_CLOSED_CONNECTIONS: u16 = 8;
 
-const NODES: [&str; 3] = ["node1", "node2", "node3"];
-
-/// Log segments are preallocated to this size. The recorded segments omit their trailing zeros.
-const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
-
-/// Response fields whose values depend on the time of the request.
-const TIMERS: [&str; 6] =
-    ["held_ms", "renewed_ms_ago", "remaining_ms", "waiting_ms", "ends_in_ms", "lock_delay_ms"];
-
-/// Response fields that a restore changes on purpose, and `why` and `note`, whose texts are not
-/// stable.
-const NOT_RESTORED: [&str; 4] = ["token_ceiling", "revision", "why", "note"];
-
-fn recordings_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/released")
+fn panic_on_fatal() -> Fatal {
+    Arc::new(|why| panic!("{why}"))
 }
 
-/// The directory of one release in `tests/compat/released`.
-struct Recording {
-    commit: &'static str,
-    level: u16,
+fn open_log(data_dir: &Path) -> LogStore {
+    let files = Disk::open(&data_dir.join("log")).expect("the log directory");
+    let observe = Box::new(|_, _| {});
+    let log = LogStore::open(Arc::new(files), LogOptions::default(), observe, panic_on_fatal());
+    log.expect("the log opens")
 }
 
-impl Recording {
-    fn all() -> impl Iterator<Item = Self> {
-        RELEASES.into_iter().map(|(commit, level)| Self { commit, level })
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        recordings_dir().join(self.commit).join(name)
-    }
-
-    fn response(&self, file: &str) -> Value {
-        let text = fs::read_to_string(self.path(file)).expect("the file is readable");
-        serde_json::from_str(&text).expect("the JSON parses")
-    }
-
-    /// Returns the recorded list of locks, without the [`TIMERS`].
-    fn locks(&self) -> Value {
-        let mut locks = self.response("locks.json")["locks"].take();
-        for lock in locks.as_array_mut().expect("a list of locks") {
-            let fields = lock.as_object_mut().expect("the value is an object");
-            fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
-            for list in ["holders", "waiters"] {
-                for client in lock[list].as_array_mut().expect("a list of clients") {
-                    let fields = client.as_object_mut().expect("the value is an object");
-                    fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
-                }
-            }
-        }
-        locks
-    }
-
-    /// Returns the recorded credentials. The list of tokens omits the quotas that only an identity
-    /// can set, so this adds them from the list of identities.
-    fn credentials(&self) -> Value {
-        let mut tokens = self.response("tokens.json")["tokens"].take();
-        if self.level < LEVEL_OF_IDENTITIES {
-            return tokens;
-        }
-        let identities = self.response("features.json")["/v1/identities"]["identities"].take();
-        for identity in identities.as_array().expect("a list of identities") {
-            let quotas = identity["quotas"].as_object().expect("`quotas` is an object");
-            for token in tokens.as_array_mut().expect("a list of tokens") {
-                if token["name"] == identity["name"] {
-                    token.as_object_mut().expect("the value is an object").extend(quotas.clone());
-                }
-            }
-        }
-        tokens
-    }
-
-    /// Returns a writable copy of a node's data directory.
-    fn copy_node(&self, node: &str) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().expect("a temp directory is created");
-        copy_dir(&self.path(node), dir.path());
-        dir
-    }
+/// Returns the entries that carry commands, with their indexes.
+async fn read_entries(log: &mut LogStore) -> Vec<(u64, Entry)> {
+    let entries = log.try_get_log_entries(0..).await.expect("the log is readable");
+    let commands = entries.into_iter().filter_map(|entry| match entry.payload {
+        EntryPayload::Normal(proposal) => Some((entry.log_id.index, proposal.entry().clone())),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    });
+    commands.collect()
 }
 
-/// Copies a directory tree, and extends each log segment to its original size.
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("the directory is created");
-    for entry in fs::read_dir(from).expect("the directory is listed") {
-        let path = entry.expect("the entry is readable").path();
-        let copy = to.join(path.file_name().expect("the path has a name"));
-        if path.is_dir() {
-            copy_dir(&path, &copy);
-            continue;
-        }
-        fs::copy(&path, &copy).expect("the file is copied");
-        if copy.extension().is_some_and(|extension| extension == "seg") {
-            let segment = fs::File::options().write(true).open(&copy).expect("the segment");
-            segment.set_len(SEGMENT_BYTES).expect("the segment is extended");
-        }
-    }
+/// Returns the rows of a backup, and the index of the last log entry that they include.
+fn read_backup(path: &Path) -> (BTreeMap<RowKey, Row>, u64) {
+    let file = fs::File::open(path).expect("the backup exists");
+    let backup = SnapshotFile::of_any_cluster(Arc::new(file)).expect("the backup opens");
+    let last_index = backup.meta().last_log_id.expect("a log position").index;
+    // A snapshot sorts its rows by their encoded bytes, and the state machine by their keys.
+    let rows = backup.rows().expect("the rows are readable");
+    (rows.map(|row| row.expect("the row decodes")).collect(), last_index)
 }
 
 /// The state and the log of a recorded node, as the current build reads them.
@@ -190,30 +101,19 @@ impl NodeData {
         let root = ReadOnly(dir.path().to_owned());
         let identity =
             Identity::load(&root).expect("the identity loads").expect("the identity exists");
-        let fatal: Fatal = Arc::new(|why| panic!("{why}"));
-        let files = Disk::open(&dir.path().join("log")).expect("the log directory");
-        let observe = Box::new(|_, _| {});
-        let options = LogOptions::default();
-        let log = LogStore::open(Arc::new(files), options, observe, Arc::clone(&fatal));
-        let mut log = log.expect("the log opens");
+        let mut log = open_log(dir.path());
         let last_purged = log.bounds().1;
         let options = Options::new(dir.path().to_owned(), identity.cluster_id);
         let snapshots = recovery::open_snapshots(&options, last_purged).expect("snapshots open");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let (_, handle) =
-            recovery::open(&options, snapshots, &facts, fatal).expect("a state opens");
+            recovery::open(&options, snapshots, &facts, panic_on_fatal()).expect("a state opens");
         assert!(!handle.was_rebuilt(), "the state store opens without a rebuild");
         let (stored, applied) = handle.with_position(|machine, position| {
             (machine.clone(), position.last_log_id.expect("something was applied").index)
         });
-        let entries = log.try_get_log_entries(0..).await.expect("the log is readable");
-        let commands = entries.into_iter().filter_map(|entry| match entry.payload {
-            EntryPayload::Normal(proposal) => Some((entry.log_id.index, proposal.entry().clone())),
-            EntryPayload::Blank | EntryPayload::Membership(_) => None,
-        });
-        let log = commands.collect();
         handle.close(Duration::MAX);
-        Self { stored, applied, log }
+        Self { stored, applied, log: read_entries(&mut log).await }
     }
 
     /// Applies the log entries whose indexes are in `range`.
@@ -445,49 +345,6 @@ fn assert_payload(machine: &Machine, lock: &str, expected: &[u8]) {
     assert_eq!(payload.as_bytes(), expected, "{lock}");
 }
 
-/// Asserts that the response of a restored cluster has every field of the recorded response, with
-/// the same value. The current build may add fields. `at` locates the value in failure messages.
-fn assert_restored(actual: &Value, recorded: &Value, at: &str) {
-    match (actual, recorded) {
-        (Value::Object(actual), Value::Object(recorded)) => {
-            for (name, recorded) in recorded {
-                let at = format!("{at}.{name}");
-                let actual = actual.get(name).unwrap_or_else(|| panic!("{at} is missing"));
-                if TIMERS.contains(&name.as_str()) {
-                    // Null means "no expiry", which a restore must preserve.
-                    assert_eq!(actual.is_null(), recorded.is_null(), "{at}");
-                } else if !NOT_RESTORED.contains(&name.as_str()) {
-                    assert_restored(actual, recorded, &at);
-                }
-            }
-        }
-        (Value::Array(actual), Value::Array(recorded)) if actual.len() == recorded.len() => {
-            for (index, (actual, recorded)) in actual.iter().zip(recorded).enumerate() {
-                assert_restored(actual, recorded, &format!("{at}[{index}]"));
-            }
-        }
-        _ => assert_eq!(actual, recorded, "{at}"),
-    }
-}
-
-/// Runs `oarlock restore` with `source` as its arguments, starts the new cluster, and compares its
-/// responses with the recorded ones.
-fn assert_restores(recording: &Recording, nodes: u64, source: &[&str]) {
-    let (cluster, token_floor) = restored(nodes, &[source, &["--first-restore"]].concat());
-    let mut responses = Map::new();
-    if recording.level >= LEVEL_OF_PAYLOADS {
-        responses = serde_json::from_value(recording.response("features.json"))
-            .expect("the JSON fits the type");
-    }
-    responses.insert("/v1/locks".to_owned(), recording.response("locks.json"));
-    for (path, recorded) in &responses {
-        let actual = cluster.retry_request("GET", path, "").body;
-        assert_restored(&actual, recorded, &format!("{} {source:?}: {path} ", recording.commit));
-    }
-    let grant = cluster.acquire("new", r#"{"owner":"upgraded","ttl_ms":60000}"#);
-    assert!(grant.number("token") > token_floor, "{grant:?}");
-}
-
 fn lock_name(name: &str) -> LockName {
     LockName::new(name).expect("the name is valid")
 }
@@ -507,15 +364,6 @@ fn acquire(lease_id: u128, name: &str) -> Acquire {
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
-    }
-}
-
-#[test]
-fn every_recording_is_listed_in_releases() {
-    let entries = fs::read_dir(recordings_dir()).expect("the directory of recordings");
-    let paths = entries.map(|entry| entry.expect("the entry is readable").path());
-    for dir in paths.filter(|path| path.join("backup.oarlock").exists()) {
-        assert!(RELEASES.iter().any(|(commit, _)| dir.ends_with(commit)), "{}", dir.display());
     }
 }
 
@@ -551,13 +399,7 @@ async fn released_log_replays_to_stored_state_and_backup() {
             assert!(machine.rows().eq(data.stored.rows()), "{commit}: the state of {node} differs");
         }
 
-        let file = fs::File::open(recording.path("backup.oarlock")).expect("the backup");
-        let backup = SnapshotFile::of_any_cluster(Arc::new(file)).expect("the backup opens");
-        let last_index = backup.meta().last_log_id.expect("a log position").index;
-        let rows =
-            backup.rows().expect("the rows are readable").map(|row| row.expect("the row decodes"));
-        // A snapshot sorts its rows by their encoded bytes, and the state machine by their keys.
-        let rows: BTreeMap<_, _> = rows.collect();
+        let (rows, last_index) = read_backup(&recording.path("backup.oarlock"));
         let mut machine = Machine::new();
         NodeData::open(&recording, "node1").await.apply(&mut machine, ..=last_index);
         assert!(machine.rows().eq(rows), "{commit}: the state of the backup differs");
@@ -711,35 +553,24 @@ fn released_incarnation_counter_continues() {
     }
 }
 
-#[test]
-#[ignore = "slow: restores a cluster of each release"]
-fn released_backup_restores_recorded_state() {
-    for recording in Recording::all() {
-        assert_restores(&recording, 3, &[&recording.path("backup.oarlock").display().to_string()]);
-    }
-}
+#[tokio::test]
+async fn log_of_each_old_level_replays_to_recorded_state() {
+    let mut replayed_levels = BTreeSet::new();
+    for entry in fs::read_dir(recordings_dir().join("levels")).expect("the directory is listed") {
+        let recording = entry.expect("the entry is readable").path();
+        let name = recording.display();
+        let copy = tempfile::tempdir().expect("a temp directory is created");
+        copy_dir(&recording, copy.path());
+        let (rows, last_index) = read_backup(&recording.join("backup.oarlock"));
 
-#[test]
-#[ignore = "slow: restores three nodes of each release"]
-fn released_data_directory_restores_recorded_state() {
-    for recording in Recording::all() {
-        for node in NODES {
-            let dir = recording.copy_node(node);
-            assert_restores(&recording, 1, &["--from-node", &dir.path().display().to_string()]);
+        let mut machine = Machine::new();
+        let entries = read_entries(&mut open_log(copy.path())).await;
+        for (index, entry) in entries.iter().filter(|(index, _)| *index <= last_index) {
+            let applied = machine.apply(entry);
+            assert!(applied.is_ok(), "{name}: entry {index} is rejected: {applied:?}");
+            replayed_levels.insert(entry.level);
         }
+        assert!(machine.rows().eq(rows), "{name}: the state differs");
     }
-}
-
-#[test]
-#[ignore = "slow: restores a cluster of each release"]
-fn released_backup_keeps_access_tokens_with_keep_access() {
-    let ids = |tokens: &Value| -> Vec<Value> {
-        tokens.as_array().expect("an array").iter().map(|token| token["token_id"].clone()).collect()
-    };
-    for recording in Recording::all() {
-        let backup = recording.path("backup.oarlock").display().to_string();
-        let (cluster, output) = restored_with(1, &[&backup, "--first-restore", "--keep-access"]);
-        assert_eq!(ids(&output["credentials"]), ids(&recording.response("tokens.json")["tokens"]));
-        assert_eq!(cluster.retry_request("GET", "/v1/locks/kept/forever", "").status, 401);
-    }
+    assert!(replayed_levels.into_iter().eq(1..LEVEL_MIN), "a level has no recording");
 }
