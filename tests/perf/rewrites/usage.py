@@ -56,7 +56,7 @@ def estimate(live: LiveData, snapshot_bytes: int) -> Estimate:
         260 * MIB
         + 642 * live.held_locks
         + (live.metadata_bytes + live.value_bytes) * 3 // 2
-        + 40_000 * live.request_metadata_bytes
+        + 50_000 * live.request_metadata_bytes
         + 3 * live.payload_bytes
     )
     disk = 640 * MIB + 20 * snapshot_bytes
