@@ -7,8 +7,8 @@
 //! address therefore listens only when it is ready.
 //!
 //! At its first start, a node listens at once, and tells its clients what it is waiting for. So does
-//! a node with data of an old release, until the cluster has raised it to the minimum feature level.
-//! The service and the protocols therefore never see the state of a lower level.
+//! every node until it has applied an entry of the minimum feature level. The service and the protocols
+//! therefore never see the state of a lower level.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,8 +84,8 @@ async fn start_and_serve(
         // The node was stopped, possibly because its sockets could not listen.
         return listening.clients.await.map(drop);
     };
-    if node.has_old_data {
-        listening = listening.behind(&upgrade_notice(&mut node, &stop));
+    if let Some(notice) = level_notice(&mut node, &stop) {
+        listening = listening.behind(&notice);
     }
     let NodeParts { service, replicator, .. } = node.parts.clone();
     let polled_service = Arc::clone(&service);
@@ -96,6 +96,8 @@ async fn start_and_serve(
     let mut listen_result = Ok(());
     let listeners = async {
         match listening.clients.await {
+            // A notice also ends when the node stops.
+            Ok(_) if stop.is_cancelled() => None,
             Ok(listeners) => {
                 tracing::info!(api = %config.api_address, peers = %config.peer_address, "serving");
                 serving.cancel();
@@ -138,21 +140,28 @@ impl StartingNotice {
     }
 }
 
-/// Returns the notice of a node with old data, which ends when it has applied an entry of the minimum
-/// feature level. That is the first entry of the next leader.
-fn upgrade_notice(node: &mut Node, stop: &CancellationToken) -> StartingNotice {
-    let level_min = node.parts.peers.local.levels.min();
-    let reason = format!(
-        "this node's data is below feature level {level_min}, and is upgraded as soon as a quorum \
-         of nodes supports that level; {UPGRADE_PATHS}"
-    );
-    tracing::warn!("not serving yet: {reason}");
+/// Returns the notice of a node that is empty or has old data. It ends when the node has applied an
+/// entry of the minimum feature level, such as the first entry of a leader of this release.
+fn level_notice(node: &mut Node, stop: &CancellationToken) -> Option<StartingNotice> {
+    let local = Arc::clone(&node.parts.peers.local);
+    let level_min = local.levels.min();
+    let has_level = move || local.levels.in_use() >= level_min;
+    if has_level() {
+        return None;
+    }
 
-    let upgraded = stop.child_token();
-    let machine = node.parts.machine.clone();
-    let is_upgraded = move || machine.with(Machine::level) >= level_min;
-    node.tasks.spawn(signal_when(is_upgraded, upgraded.clone()));
-    StartingNotice { reason: reason.into(), started: upgraded }
+    let reason = format!(
+        "this node is waiting for a leader's first log entry of feature level {level_min} or \
+         higher; if the cluster is at a lower level, {UPGRADE_PATHS}"
+    );
+    // An empty node usually passes this stage at once.
+    if node.parts.machine.with(Machine::level) > 0 {
+        tracing::warn!("not serving yet: {reason}");
+    }
+
+    let started = stop.child_token();
+    node.tasks.spawn(signal_when(has_level, started.clone()));
+    Some(StartingNotice { reason: reason.into(), started })
 }
 
 /// The result of work that proceeds while the node starts, also if nobody awaits it yet.

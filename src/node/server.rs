@@ -90,8 +90,6 @@ pub struct NodeParts {
 pub struct Node {
     pub parts: NodeParts,
     pub(crate) audit: Arc<Audit>,
-    /// Whether the node has started with data from below the minimum feature level.
-    pub(crate) has_old_data: bool,
     /// The background tasks, which end with the node.
     pub(crate) tasks: JoinSet<()>,
     replicator_task: JoinHandle<Result<(), NodeError>>,
@@ -195,9 +193,6 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let audit = audit(config, identity.cluster_id, &machine, metrics)
         .map_err(context("open audit_file"))?;
     let raft = build_raft(params, &peers, log, state).await?;
-    let stored_level =
-        recovery::stored_level(log, &machine).await.map_err(context("read the log"))?;
-    let has_old_data = stored_level.is_some_and(|level| level < local.levels.min());
     local.levels.applied(machine.with(Machine::level));
     // A node with a reverted disk must be rejected before Raft runs, and lets it vote.
     peer_check::handshake_with_members(&identity, &peers, &machine).await?;
@@ -241,8 +236,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     tasks.spawn(save_joined_when_durable(Arc::clone(local), raft, log.synced(), save));
 
     let parts = NodeParts { service, replicator, machine, peers };
-    let (log, stop) = (log.clone(), stop.clone());
-    Ok(Node { parts, audit, has_old_data, tasks, replicator_task, log, stop })
+    Ok(Node { parts, audit, tasks, replicator_task, log: log.clone(), stop: stop.clone() })
 }
 
 /// Awaits `serving`, and stops the node if a background task panics. Without that task, leases

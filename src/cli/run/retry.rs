@@ -82,9 +82,22 @@ fn is_temporary(error: &ClientError) -> bool {
     match error {
         // A quota may have room later.
         ClientError::Refused(problem) => matches!(problem.status, 408 | 429),
-        // An expired ID token still renews the lease, so the retries would never end.
-        ClientError::Unreachable(_) => !error.is_id_token_expired(),
+        // The lease is still renewed with an expired ID token, and by a cluster whose level is too
+        // low for the request, so the retries would never end.
+        ClientError::Unreachable(_) => !error.is_id_token_expired() && !error.may_be_unsupported(),
         ClientError::Unknown(_) => true,
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_above_feature_level_of_cluster_is_not_retried() {
+        let unreachable = |reason: &str| ClientError::Unreachable(reason.to_owned());
+        assert!(is_temporary(&unreachable("connection refused")));
+        assert!(!is_temporary(&unreachable("rejected until all nodes are upgraded: level 7")));
     }
 }

@@ -33,7 +33,7 @@ impl Client {
     }
 
     /// Returns recent grants from the node's local state: of one lock, or of all locks under `name`
-    /// if it ends in a slash. `/` selects all locks. Releases before 0.2 reject this request.
+    /// if it ends in a slash. `/` selects all locks.
     pub async fn recent_grants(&self, name: &str) -> Result<RecentGrants, ClientError> {
         let selector = if name.ends_with('/') { "prefix" } else { "lock" };
         // No lock name starts with a slash, so the prefix of all locks is the empty one.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::{Once, TtlScope};
 
 /// Acquire options: additional fields in the bodies of `POST /v1/locks` and `POST
-/// /v1/locks/{name}`. Releases before 0.2 reject them.
+/// /v1/locks/{name}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]

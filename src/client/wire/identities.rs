@@ -26,8 +26,8 @@ pub struct IdentitySettings {
     /// request has defined with this field. Unchanged if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub jwt: Option<Option<JwtConditions>>,
-    /// Keeps each JWT fully valid for this long after its `exp`. At most 24 hours. Needs `jwt` and
-    /// feature level 8. A request that has `jwt` without this field removes the extension. It is
+    /// Keeps each JWT fully valid for this long after its `exp`. At most 24 hours. Needs `jwt`.
+    /// A request that has `jwt` without this field removes the extension. It is
     /// listed with the credential in `GET /v1/tokens`, and not with the identity.
     // Released clients reject a listing of identities that has an unknown field.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -13,8 +13,8 @@
 //!
 //! A leader never writes below [`LEVEL_MIN`], whoever is absent. Its first entry thus raises a log of
 //! an old release to that level. A peer that does not support the minimum is rejected, and so is one
-//! whose pin asks for a rollback that this entry would prevent. The rejection is not permanent: the
-//! peer keeps its data, and joins after its upgrade.
+//! that is pinned below it. The rejection is not permanent: the peer keeps its data, and joins after
+//! its upgrade. It does not hold the level back if the other members form a quorum.
 //!
 //! # Pinning
 //!
@@ -138,7 +138,7 @@ impl FeatureLevels {
     }
 
     /// Returns the highest level of any entry that this node has applied.
-    pub(crate) fn in_use(&self) -> u16 {
+    pub fn in_use(&self) -> u16 {
         self.in_use.load(Ordering::Acquire)
     }
 

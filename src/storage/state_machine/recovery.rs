@@ -24,7 +24,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use oarlock_core::machine::Machine;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
-use openraft::{EntryPayload, LogIdOptionExt, RaftLogReader};
+use openraft::{LogIdOptionExt, RaftLogReader};
 
 use crate::codec::invalid;
 use crate::log::{Fatal, LogStore};
@@ -87,25 +87,6 @@ pub async fn replay(log: &LogStore, machine: &mut StateMachine) -> io::Result<()
         machine.apply(stream::iter(entries).map(|entry| Ok((entry, None)))).await?;
     }
     Ok(())
-}
-
-/// Returns the feature level of the stored state after [`replay`], or `None` for a node without any
-/// commands. A node that was killed early may have applied none of its log, whose first commands then
-/// decide.
-pub async fn stored_level(log: &LogStore, machine: &MachineHandle) -> io::Result<Option<u16>> {
-    let applied_level = machine.with(Machine::level);
-    if applied_level > 0 {
-        return Ok(Some(applied_level));
-    }
-
-    let mut log = log.clone();
-    let state = log.get_log_state().await?;
-    let (start, end) = (state.last_purged_log_id.next_index(), state.last_log_id.next_index());
-    let entries = log.limited_get_log_entries(start, end).await?;
-    Ok(entries.iter().find_map(|entry| match &entry.payload {
-        EntryPayload::Normal(proposal) => Some(proposal.entry().level),
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
-    }))
 }
 
 /// Loads the state machine from any key-value backend. Returns its flusher, which is not running

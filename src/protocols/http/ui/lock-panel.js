@@ -138,8 +138,7 @@ function holderItem(lock, holder, mayForce, now) {
 
 function waiterItem(lock, waiter, mayForce, now) {
   const connection = waiter.metadata['oarlock.background'] ? 'in the background' : !waiter.attached && 'disconnected';
-  // Waiters have IDs only from feature level 7 on.
-  const remove = mayForce && waiter.id && actionButton('Remove…', `Remove ${clientText(waiter)} from the queue`, () => openRemoveWaiterDialog(lock.lock, waiter));
+  const remove = mayForce && actionButton('Remove…', `Remove ${clientText(waiter)} from the queue`, () => openRemoveWaiterDialog(lock.lock, waiter));
   const facts = between(' · ', [`waiting ${duration(now - waiter.from)}`, modeOf(waiter), connection, ...flagsOf(waiter)]);
   return keyed(waiter.id, make('li', '',
     headline([make('b', '', clientLabel(waiter)), because(purposeOf(waiter)), make('span', 'soft', facts)], remove),

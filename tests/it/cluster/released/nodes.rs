@@ -132,7 +132,7 @@ fn assert_upgrades(recording: &Recording, running: &[u64]) {
     }
 
     let request =
-        r#"{"owner":"new","ttl_ms":60000,"request_id":"0123456789abcdef0123456789abcdef"}"#;
+        r#"{"owner":"new","ttl_ms":60000,"request_id":"5eed0000-0000-4000-8000-000000000155"}"#;
     let grant = nodes.request(running[0], "POST", "/v1/locks/new", request);
     assert!(
         Some(grant.number("token")) > recorded["locks"][0]["token_ceiling"].as_u64(),
@@ -192,6 +192,24 @@ fn old_entries_that_a_kill_left_unapplied_are_applied_by_the_upgrade() {
 fn released_backup_restores_recorded_state() {
     for recording in Recording::all() {
         assert_restores(&recording, 3, &[&recording.path("backup.oarlock").display().to_string()]);
+    }
+}
+
+#[test]
+fn no_node_of_a_restored_cluster_serves_at_the_level_of_the_backup() {
+    let mut cluster = Cluster::configured("");
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    restore.args(["restore", "--first-restore", "--config"]).arg(cluster.config(1));
+    let output = restore.arg(recordings_dir().join("7118416/backup.oarlock")).output();
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+    cluster.launch_all();
+
+    // Nodes 2 and 3 start empty, and receive the old state from node 1.
+    for id in [2, 3, 1] {
+        let response = eventually("the node serves", || {
+            cluster.get(id, "/v1/cluster/level").ok().filter(|response| response.status != 503)
+        });
+        assert_eq!(response.body["level"], LEVEL, "node {id}");
     }
 }
 
