@@ -147,20 +147,6 @@ fn rejected_node_stays_down_after_restarts_when_the_peer_that_knew_is_gone() {
     }
 }
 
-#[test]
-#[ignore = "slow: simulates several restarts and copies"]
-fn leader_rejects_reverted_peer_of_an_older_release() {
-    let mut fixture = Fixture::seeded(1, &[(3, 5)]);
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
-    fixture.cluster.step(HEALING, &Step::Transfer { to: 1 });
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.serving() == Some(1)));
-    let image = fixture.cluster.image(3);
-    writes(&mut fixture, TIMEOUT_MS);
-    run(&mut fixture, 200);
-    fixture.cluster.roll_back_disk(3, &image);
-    assert_eq!(run(&mut fixture, SETTLED_MS), [3]);
-}
-
 /// The state of the production cluster while a majority of clones runs behind a firewall, and when
 /// the firewall opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Turns the response to a batch of commands into one result for each command.
 //!
 //! An RPC costs more than a command in it, so three senders combine commands into an
-//! [`RpcRequest::ProposeAll`]:
+//! [`RpcRequest::ProposeAll`](crate::rpc::messages::RpcRequest::ProposeAll):
 //!
 //! | sender | combines | sends them when |
 //! |---|---|---|
