@@ -45,8 +45,8 @@ pub(crate) struct ForeignCluster {
 impl fmt::Display for ForeignCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.id {
-            Some(id) => write!(f, "a node belongs to cluster {id}")?,
-            None => f.write_str("a node belongs to another cluster")?,
+            Some(id) => write!(f, "the node belongs to cluster {id}")?,
+            None => f.write_str("the node belongs to another cluster")?,
         }
         write!(f, ", but this client uses cluster {}", self.own_id)
     }
