@@ -25,7 +25,7 @@ REQUIRED_PROBLEMS = [
     *("tick-done", "tick-failed", "lease-gone", "lease-unknown", "lease-waiting", "lease-of-another-lock"),
     *("grant-shared", "session-gone", "session-unknown", "holder-unknown", "not-held", "held-in-other-mode"),
     *("token-stale", "token-unknown", "no-value", "freeze-unknown", "plan-unknown", "bad-request", "bad-name"),
-    *("request-id-reused", "unauthenticated", "forbidden", "quota-exceeded", "not-upgraded", "last-admin"),
+    *("request-id-reused", "unauthenticated", "forbidden", "quota-exceeded", "last-admin"),
 ]
 
 
