@@ -54,6 +54,7 @@ pub struct Queued {
     /// granted meanwhile.
     pub lease_id: String,
     /// The freezes that cover the lock, the widest first.
+    #[serde(default)]
     pub freezes: Vec<Freeze>,
 }
 
