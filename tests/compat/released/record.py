@@ -27,7 +27,7 @@ from testbed import HOST, TIMEOUT_S, Node, encode_redis, eventually
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 
-# The feature levels that introduced each kind of state (docs/compatibility.md).
+# The feature levels that introduced each kind of state (docs/internals/storage.md).
 LEVEL_PAYLOADS = 3
 LEVEL_QUOTAS = 4
 LEVEL_FREEZES_AND_BUILDS = 5
