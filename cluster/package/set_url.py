@@ -223,7 +223,7 @@ def set_github_names(edits: Edits, repository: Repository) -> None:
     path = repository.path
     edits.replace("docs/operations/install.md", r"(gh attestation verify FILE --repo )[\w./-]+", rf"\g<1>{path}")
     # The release workflow pushes the image under this name, in lowercase.
-    edits.replace("docs/operations/containers.md", r"(`ghcr\.io/)[\w./-]+(?=:VERSION`)", rf"\g<1>{path.lower()}")
+    edits.replace("docs/operations/install.md", r"(`ghcr\.io/)[\w./-]+(?=:VERSION`)", rf"\g<1>{path.lower()}")
 
     recipe = "docs/recipes/jobs/action-github.yml"
     edits.replace(recipe, r"(uses: )\S+(?=/cluster/action@)", rf"\g<1>{path}")

@@ -89,7 +89,7 @@ class SetUrl(unittest.TestCase):
             ("cluster/helm/oarlock/Chart.yaml", f"\nhome: {URL}\n"),
             ("docs/recipes/jobs/action-github.yml", "uses: Acme/locks/cluster/action@v"),
             ("docs/recipes/jobs/component-gitlab.yml", f"release: {URL}/releases/download/v"),
-            ("docs/operations/containers.md", "/acme/locks:VERSION`"),
+            ("docs/operations/install.md", "/acme/locks:VERSION`"),
             ("docs/operations/install.md", "--repo Acme/locks`"),
         ]:
             self.assertIn(expected, self.read(file))
@@ -147,9 +147,9 @@ class SetUrl(unittest.TestCase):
         self.assert_unchanged(before)
 
     def test_unexpected_file_changes_nothing(self) -> None:
-        (self.top / "docs/operations/containers.md").write_text("# Containers\n")
+        (self.top / "docs/operations/install.md").write_text("# Install\n")
         before = self.snapshot()
-        self.assertIn("docs/operations/containers.md has no match", self.set_url(1, URL))
+        self.assertIn("docs/operations/install.md has no match", self.set_url(1, URL))
         self.assert_unchanged(before)
 
     def test_failed_write_changes_nothing(self) -> None:

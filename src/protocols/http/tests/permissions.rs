@@ -21,7 +21,7 @@ use crate::http::{Api, App};
 const NAME: &str = "team/jobs/x";
 
 /// Every operation, grouped by the actions of which its caller needs one. The list follows
-/// docs/reference/access-control.md, and not the route table, so that it detects a wrong entry there.
+/// docs/operations/security.md, and not the route table, so that it detects a wrong entry there.
 const PERMISSIONS: &[(&[Action], &[&str])] = &[
     (
         &[],
