@@ -1,4 +1,4 @@
-//! Environment variables that control the size of the crash tests; see `docs/internals/testing.md`.
+//! Environment variables that control the size of the crash tests.
 
 use std::ops::Range;
 use std::str::FromStr;
