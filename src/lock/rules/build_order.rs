@@ -11,6 +11,9 @@
 //! An urgent fix may have any number, and must not be superseded by a build that a freeze blocks. A
 //! request that overrides is therefore never superseded, and a request that bypasses one freeze is
 //! superseded only by builds that bypass it too.
+//!
+//! A full table of build numbers evicts a number. An older build could then acquire that lock,
+//! which does less harm than rejecting all builds on new locks.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -4,6 +4,9 @@
 //! client can reconnect, for example after a leader change. Clients ask for a long period, to
 //! outlast a node that hangs. A client that has closed its connection has more likely exited, and
 //! gets only a short one, because its grant would block the next waiter until the period ends.
+//!
+//! A grant does not restart the period. Otherwise, a client that has exited could keep its position
+//! for one period, and then block the lock for another.
 
 use crate::machine::{ApplyContext, Machine};
 use crate::types::ids::LeaseId;

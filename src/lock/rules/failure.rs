@@ -14,6 +14,10 @@
 //! The named holder loses a kept lock, so that its next job cannot join the grant, and its
 //! release does not free the lock. Its commands that are already running continue beside the
 //! kept lease, because stopping them could do the same damage as the failure.
+//!
+//! The mark is a separate command, because a job that dies while it waits has started nothing. An
+//! entry of the report that does not fit into the lease's metadata is omitted: metadata is only
+//! displayed, so its size must not fail the report.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

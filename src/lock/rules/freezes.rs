@@ -7,6 +7,9 @@
 //!
 //! Lifting a prefix freeze can unblock any number of locks. That work, a *thaw*, is queued and done
 //! incrementally by `Advance` commands.
+//!
+//! A thaw scans the locks under its prefix in name order. Maintaining a set of frozen locks with
+//! waiters instead would slow down each of their releases.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -9,6 +9,9 @@
 //! all. After the grant they are independent.
 //!
 //! An *any-of* request waits in the same way, but needs only one or a given number of its locks.
+//! It holds them under its first lease ids, so that the client and its retries know the ids in
+//! advance. It keeps its position at free locks until it is first in enough queues, because
+//! requests for a single lock would otherwise starve it.
 
 use alloc::vec::Vec;
 

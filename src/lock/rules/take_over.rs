@@ -2,6 +2,9 @@
 //! the queue.
 //!
 //! All checks run first, so a rejected take-over revokes nothing.
+//!
+//! With a separate force release and acquire, a waiter could get the lock in between, and the
+//! acquire could be rejected after the holder was already revoked.
 
 use alloc::boxed::Box;
 

@@ -11,6 +11,12 @@
 //!
 //! The record lasts for one period of lease time, for two after an early start, or while the run
 //! lasts. That bounds the damage of a wrong clock.
+//!
+//! Whether a start is early depends only on the time since the last run. A condition on its offset
+//! in the period would cancel a punctual tick when daylight saving time moves the schedule forward.
+//!
+//! Only the first lock of a request stores the tick, because different jobs may share the others.
+//! One job would otherwise take the other's tick, which would never run and still report success.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

@@ -20,6 +20,10 @@
 //!
 //! A request touches only its own [`ConnectionSlot`]. The table is locked when a connection opens,
 //! closes or changes its credential, and by the periodic `ConnectionLimit::sweep`.
+//!
+//! An eviction scans the table, because an LRU list would need a shared lock for every request.
+//! Revoked credentials are looked for periodically, so that writes wake no idle connection. Only
+//! their idle connections are closed, because a proxy may be using a busy one for another identity.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

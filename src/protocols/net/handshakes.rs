@@ -8,6 +8,9 @@
 //! turn while they wait for their client. The newest connection goes first: in a queue that is longer
 //! than the clients' timeout, the oldest would give up just as its signature is ready, and no handshake
 //! would succeed.
+//!
+//! One signature per pass over the run queue would protect Raft too, but a busy node would then
+//! accept only a few connections per second.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,6 +3,8 @@
 //! A slow client can leave its replies unread for many seconds. If they were copies, 100 clients
 //! that each read 16 MiB would exhaust a node's memory with values that it stores only once. The
 //! output therefore has only references to long values, which share the state machine's payloads.
+//!
+//! A budget for all replies would not do, because slow clients would then block the others.
 
 use bytes::Bytes;
 use oarlock_core::ids::Payload;

@@ -4,6 +4,9 @@
 //! The arguments of an array are slices of the read buffer, so only inline commands are copied. The
 //! parser keeps its position between calls, so a command that arrives in many pieces is scanned
 //! only once.
+//!
+//! The crate `redis-protocol` was rejected. It parses nested arrays without a depth limit,
+//! allocates for each command, and parses an incomplete command again from its start.
 
 use std::ops::Range;
 

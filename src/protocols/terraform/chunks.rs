@@ -4,6 +4,10 @@
 //! Chunks are first written with a TTL, so that a node failure leaves nothing behind.
 //! A final transaction writes the manifest, removes the TTLs, and deletes the chunks of the
 //! previous state. The new state therefore becomes visible atomically.
+//!
+//! Both states exist during an upload, so the chunks may use twice the identity's quota on payload
+//! bytes, and the quota itself applies to the commit. Otherwise, a state of more than half the
+//! quota could never be replaced.
 
 use oarlock_core::ids::{LeaseId, LockName, Payload, ValidationError};
 use oarlock_core::limits::{PAYLOAD_BYTES_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5};

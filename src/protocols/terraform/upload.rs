@@ -16,6 +16,8 @@
 //!
 //! Clients that send most of a state and then stall could still hold all the memory. While any
 //! upload waits, such a client loses its upload after [`STALL_TIMEOUT`].
+//!
+//! Temporary files would need no memory, but uploads could then fill the disk of the log.
 
 use std::mem::take;
 use std::time::Duration;

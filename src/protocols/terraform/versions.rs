@@ -8,6 +8,10 @@
 //! therefore keeps only [`RETAINED_CHUNKS_MAX`] chunks of replaced versions, of those whose reads
 //! started last. The readers of the others fail. The names of chunks are unique to their version, so a
 //! reader never mixes two versions.
+//!
+//! A read gets the manifest from the leader, and the chunks from the local state if it has them,
+//! because a chunk never changes. From the leader, each reader at a follower would get its own
+//! copy.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

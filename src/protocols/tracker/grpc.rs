@@ -1,5 +1,8 @@
 //! The lock service over gRPC. All methods are unary: one request message, one response message,
 //! and the status in the trailers.
+//!
+//! It uses hyper's HTTP/2 with messages that prost derives. Five calls with string fields do not
+//! justify the twenty crates of tonic, or a protobuf compiler.
 
 use axum::body::Body;
 use axum::http::HeaderMap;

@@ -10,9 +10,9 @@
 //! 2. **By name.** It may renew, release, check or join what its own run holds. It never causes a
 //!    new grant, a take-over or an override.
 //!
-//! Rule 2 reveals lease ids, so neither rule raises a TTL above 60 s or extends a maximum hold
-//! time. The one exception is `oarlock run --on-failure keep`: a half-migrated database must stay
-//! locked. It sends a failure report.
+//! Rule 2 reveals lease ids, so neither rule raises a TTL above `SHORT_TTL_MS` or extends a maximum
+//! hold time. The one exception is `oarlock run --on-failure keep`: a half-migrated database must
+//! stay locked. It sends a failure report.
 //!
 //! The state can change between this decision and the application of the command. A request that
 //! could then acquire a lock is therefore never passed on as it is:

@@ -7,6 +7,8 @@
 //! where no deadline runs, and TCP slows the sender.
 //!
 //! No connection waits for another one, because every share has room for one command.
+//!
+//! Rejecting the excess instead would cost nearly as much as executing it.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 

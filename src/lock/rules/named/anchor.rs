@@ -17,6 +17,10 @@
 //! Without an anchor, a request competes for a grant of its own. Commands with an inherited name
 //! can therefore give one holder several grants of a shared lock. All other leases of a holder on
 //! one lock share one grant.
+//!
+//! The client cannot decide this: if it read the holder first, it would race with parallel jobs. An
+//! inherited lease that joins nothing still belongs to the holder, so that nested commands can join
+//! it and a release by name finds it.
 
 use crate::machine::Machine;
 use crate::must_exist::MustExist;

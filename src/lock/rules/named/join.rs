@@ -4,6 +4,9 @@
 //! A request for multiple locks waits in the queues of all of them, including those that its holder
 //! has, where it counts as next in line. It thus holds nothing while it waits, and keeps its queue
 //! position if the holder loses that lock.
+//!
+//! Each renewal of a joined lease looks up the end of the persistent lease. That end can be edited
+//! while the command runs, and the command must know its deadline in advance.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

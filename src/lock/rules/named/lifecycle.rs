@@ -3,6 +3,10 @@
 //! A rule that changes a lease of a holder only records the change. [`Machine::reconcile_holders`]
 //! applies the consequences after the command, and after each expiry. A holder therefore survives a
 //! hand-over to itself, and no queue is served in the middle of serving another.
+//!
+//! A holder has at most as many leases as a session, and ends atomically, within the same work
+//! limits. Bound leases that end with it are not counted, so a force release of many holders can
+//! end more leases than its limit says.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

@@ -5,6 +5,9 @@
 //! Only an explicit TTL therefore applies to all leases of the holder. Any other request may
 //! lengthen the TTL but not shorten it, and leases that must not expire are *pinned*, which exempts
 //! them from the TTL.
+//!
+//! One deadline per holder keeps each use of the name cheap. A TTL per lease would also change the
+//! meaning of the released field `ttl_ms`.
 
 use alloc::vec::Vec;
 

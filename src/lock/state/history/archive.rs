@@ -13,6 +13,11 @@
 //!   replace an almost equally recent one, and would soon be replaced too, so it is dropped. The last
 //!   locks of the burst are still in the ring when it ends. They are archived as usual if they leave
 //!   the ring after that time, or to make room for the grants of another first segment.
+//!
+//! The archive has capacity for more than ten times 10,000 jobs, because all jobs may share one
+//! prefix, and each flooded prefix beside it gets an equal share. The size of a prefix is its
+//! number of locks, and only a lock above 1 KiB counts more. By bytes, a job with two runs and
+//! their metadata would count three times as much as a name that is used once.
 
 use super::PastGrant;
 use super::archived_lock::{ArchiveRow, ArchivedLock};

@@ -3,6 +3,9 @@
 //! Consecutive writes are sent to the leader as one request, and so are consecutive reads. Any
 //! other command first flushes the pending batch, so that it sees the effects of earlier commands
 //! and the replies stay in order.
+//!
+//! One request also preserves the order of the writes. The leader could start separate requests
+//! from a follower in a different order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;

@@ -14,6 +14,9 @@
 //! [stops](Budget::off_the_clock) during commands, string searches and `cjson.decode`. Leaving and
 //! resuming the interpreter stays on the clock, and takes a few microseconds for each command.
 //! `gsub` with a table also checks the clock while it searches.
+//!
+//! A command takes about 500 steps, plus 12 for each element that it decodes. A simple pattern
+//! takes 1 to 6 steps per byte, and each call or iteration of `gmatch` about 200 more.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -5,6 +5,9 @@
 //! `%b()` needs seconds for 60 KB of `(`, and microseconds for most other texts. This matcher
 //! returns the same results and errors, which a property test checks, but stops when the script's
 //! [`Budget`] is exhausted.
+//!
+//! The crate `lua-patterns` has no step limit either, and other implementations are parts of whole
+//! interpreters.
 
 use std::fmt;
 use std::ops::Range;
