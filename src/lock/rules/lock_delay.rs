@@ -12,9 +12,6 @@
 //! A lock-delay and a minimum hold both close the lock, but have opposite meanings for a client:
 //! work may still be running, or the work is done. The lock therefore stores the end of each
 //! separately.
-//!
-//! A persistent lease counts as in use only for a limited time after the last use of its holder's
-//! name. A script may work under it without renewals, but a TTL of days mostly covers idle time.
 
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
