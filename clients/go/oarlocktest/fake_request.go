@@ -78,7 +78,7 @@ type tick struct {
 	isEarly bool
 }
 
-// after reports whether a start runs after the last run, by the rules in docs/reference/run.md, and
+// after reports whether a start runs after the last run, by the rules in src/lock/rules/ticks.rs, and
 // whether it is early. Each run takes the tick of one period, and no tick is taken twice. That is the
 // period of its start, or the next one if the start is early.
 func (t *tick) after(last *tick) (runs, isEarly bool) {

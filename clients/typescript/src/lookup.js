@@ -7,8 +7,8 @@
 //
 // Only `dns.lookup` resolves a name as the system does, with /etc/hosts and search domains. It cannot
 // be canceled, keeps the process alive, and occupies a thread of libuv's pool, which runs only two
-// lookups at a time by default. All clients therefore share one lookup per name, and no lookup is
-// repeated unless a call or a connection needs it.
+// lookups at a time by default, or four with UV_THREADPOOL_SIZE=8. All clients therefore share one
+// lookup per name, and no lookup is repeated unless a call or a connection needs it.
 
 "use strict";
 

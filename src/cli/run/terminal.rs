@@ -7,6 +7,11 @@
 //! That group also contains other programs, so it can never be signalled as a whole. Where the
 //! command's descendants cannot all be found one by one, the command needs a separate group, and
 //! [`JobControl`] connects that group to the shell's job.
+//!
+//! The shared group has the same effects as under `flock`. A signal to the group, such as the command's
+//! own `kill 0`, also reaches a calling script. A program that suspends only itself, such as the REPL
+//! of Node.js, needs a second Ctrl-Z. A descendant gets SIGINT twice if its parent forwards it too, as
+//! `sudo` does.
 
 use std::ffi::OsString;
 use std::fs::File;

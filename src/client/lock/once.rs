@@ -27,7 +27,7 @@ impl Client {
     /// Returns the lock to the first program that starts a tick of this period. Returns `None` if
     /// this tick is running or has succeeded.
     ///
-    /// The cluster decides which starts belong to one tick; `docs/reference/run.md` says how late
+    /// The cluster decides which starts belong to one tick; `docs/guides/cron.md` says how late
     /// a start may be. The result is an error if no program does the job: the run of this tick has
     /// failed (`tick-failed`), or the lock is unavailable, as while the previous tick is running. To
     /// rerun a failed tick, take the lock with [`Client::lock`]; that does not count as a tick.

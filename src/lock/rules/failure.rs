@@ -18,6 +18,11 @@
 //! The mark is a separate command, because a job that dies while it waits has started nothing. An
 //! entry of the report that does not fit into the lease's metadata is omitted: metadata is only
 //! displayed, so its size must not fail the report.
+//!
+//! The history lists grants, not commands. The grant of a named holder with a persistent lease shows
+//! the result of its last command that did not succeed, without the reason, even if a retry has
+//! succeeded since. Another acquire of the persistent lease clears that result. If a kept lock is
+//! released while a parallel command still runs, the history shows only the result of that command.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

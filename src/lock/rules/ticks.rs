@@ -7,7 +7,10 @@
 //! job, and does not affect the next tick.
 //!
 //! Each run takes the tick of one period, and no tick is taken twice. That is the period of its
-//! start, or the next one if the start is early. N periods therefore have at most N + 1 runs.
+//! start, or the next one if the start is early. N periods therefore have at most N + 1 runs. Two
+//! starts that are less than 10 % of the period apart never both run, and a start at least one period
+//! after the last run is always a new tick. A late start can take the next tick: if an hourly job is
+//! scheduled at :55, then starts at :55 and :02 both run, and the start at the next :55 is skipped.
 //!
 //! The record lasts for one period of lease time, for two after an early start, or while the run
 //! lasts. That bounds the damage of a wrong clock.

@@ -52,6 +52,9 @@ fn examples_match_real_output_in_reading_order() {
     }
     type_pages(&cluster, &["docs/reference/ways-to-hold.md".to_owned()], 3);
 
+    let reference = ["run", "named-holders", "freezes", "lock-metrics"];
+    type_pages(&cluster, &reference.map(|page| format!("docs/reference/{page}.md")), 18);
+
     // The overview could be stale, and polling it would let a forgotten lock expire.
     let listing = cluster.retry_request("GET", "/v1/locks?limit=1000", "").body;
     let locks = listing["locks"].as_array().expect("the listing has locks");

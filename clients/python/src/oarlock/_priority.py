@@ -12,6 +12,9 @@ therefore has three priorities:
 A renewal thus waits for at most one time slice whenever a timer or a response wakes it. A new call
 starts only when the others are waiting for the network, so a slow process runs few calls at once,
 on few connections, and finishes them.
+
+TLS and waiting for a lock need the GIL more often. Beside threads that compute in Python, they gain
+most from a shorter `sys.setswitchinterval`, such as 0.0005.
 """
 
 from __future__ import annotations

@@ -18,6 +18,10 @@
 //! `environment.lua` defines the sandbox. `search` and `pattern` replace Lua's string searches,
 //! `loops` adapts `for` loops to Lua 5.1, `convert` and `json` translate values, and `effect`
 //! recognizes the common scripts that need no Lua at all.
+//!
+//! Some things that Redis's Lua 5.1 accepts are errors here: `5 % 0`, `tonumber(10, 10)`, a fractional
+//! position as in `s:sub(1, 7/2)`, an unknown escape, a `%` in a replacement that is followed by neither
+//! a digit nor `%`, `table.insert` outside the list, and invalid UTF-8 in `cjson.decode`.
 
 mod budget;
 mod convert;

@@ -1,4 +1,4 @@
-"""The cluster's rule for the starts of a scheduled job, from docs/reference/run.md.
+"""The cluster's rule for the starts of a scheduled job, from src/lock/rules/ticks.rs.
 
 Each run takes the tick of one period, and no tick is taken twice. That is the period of its start,
 or the next one if the start is early. N periods therefore have at most N + 1 runs.
