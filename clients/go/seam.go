@@ -4,13 +4,14 @@ import (
 	"io"
 	"log"
 	"net/http"
+	"time"
 
 	"oarlock/internal/seam"
 )
 
 func init() {
-	seam.NewClient = func(endpoint string, transport http.RoundTripper) (any, error) {
-		options := Options{Endpoints: []string{endpoint}, ErrorLog: log.New(io.Discard, "", 0)}
+	seam.NewClient = func(endpoint string, transport http.RoundTripper, timeout time.Duration) (any, error) {
+		options := Options{Endpoints: []string{endpoint}, Timeout: timeout, ErrorLog: log.New(io.Discard, "", 0)}
 		client, err := newWithVariables(options, func(string) string { return "" })
 		if err == nil {
 			client.nodes.transport = transport

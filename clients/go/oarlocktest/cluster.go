@@ -33,30 +33,53 @@ const (
 // Cluster is a fake or real cluster that lasts until the end of a test. Its methods are safe to call
 // from any goroutine, and mark the test as failed if they cannot do their job.
 type Cluster struct {
-	t         testing.TB
-	endpoint  string
+	t        testing.TB
+	endpoint string
+	client   *oarlock.Client
+	// gateway is nil for a real cluster.
+	gateway *gateway
+	// The controls use these two, which bypass the gateway and its outages.
+	control   *oarlock.Client
 	transport http.RoundTripper
-	client    *oarlock.Client
 }
 
-// newCluster connects to a node through fake or, if that is nil, over the network.
-func newCluster(t testing.TB, endpoint string, fake http.RoundTripper) *Cluster {
+// newCluster connects to a fake through its gateway or, if that is nil, to a node over the network.
+func newCluster(t testing.TB, endpoint string, gateway *gateway) *Cluster {
 	t.Helper()
-	client, err := seam.NewClient(endpoint, fake)
+	c := &Cluster{t: t, endpoint: endpoint, gateway: gateway}
+	if gateway == nil {
+		c.transport = &http.Transport{DisableKeepAlives: true}
+		c.control = c.newClient(nil, controlTimeout)
+	} else {
+		c.transport = handlerTransport{gateway.fake}
+		c.control = c.newClient(c.transport, controlTimeout)
+	}
+	c.client = c.ClientWithTimeout(0)
+	return c
+}
+
+func (c *Cluster) newClient(transport http.RoundTripper, timeout time.Duration) *oarlock.Client {
+	c.t.Helper()
+	client, err := seam.NewClient(c.endpoint, transport, timeout)
 	if err != nil {
-		t.Fatalf("oarlocktest: %v", err)
+		c.t.Fatalf("oarlocktest: %v", err)
 	}
-	t.Cleanup(func() { seam.StopRenewals(client) })
-	cluster := &Cluster{t: t, endpoint: endpoint, transport: fake, client: client.(*oarlock.Client)}
-	if fake == nil {
-		cluster.transport = &http.Transport{DisableKeepAlives: true}
-	}
-	return cluster
+	c.t.Cleanup(func() { seam.StopRenewals(client) })
+	return client.(*oarlock.Client)
 }
 
 // Client returns a client of the cluster. It ignores all OARLOCK_ variables and logs nothing. Its
 // locks are no longer renewed after the test.
 func (c *Cluster) Client() *oarlock.Client { return c.client }
+
+// ClientWithTimeout returns a new client like that of Client, with this value of Options.Timeout.
+func (c *Cluster) ClientWithTimeout(timeout time.Duration) *oarlock.Client {
+	c.t.Helper()
+	if c.gateway == nil {
+		return c.newClient(nil, timeout)
+	}
+	return c.newClient(handlerTransport{c.gateway}, timeout)
+}
 
 // Hold makes another owner hold a lock exclusively, until release is called. The lock must be free.
 func (c *Cluster) Hold(name, owner string) (release func()) {
@@ -80,23 +103,25 @@ func (c *Cluster) Hold(name, owner string) (release func()) {
 
 // Lose force-releases a lock, without a lock-delay. When it returns, every *oarlock.Lock of this
 // process on that name is lost: its context is done, and Err returns a *oarlock.LostError with this
-// reason. The lock must be held.
+// reason. During an outage, the holders notice nothing. The lock must be held.
 func (c *Cluster) Lose(name, reason string) {
 	c.t.Helper()
-	tokens, err := c.client.ForceRelease(context.Background(), name, oarlock.Force{Reason: reason, All: true, LockDelay: -1})
+	tokens, err := c.control.ForceRelease(context.Background(), name, oarlock.Force{Reason: reason, All: true, LockDelay: -1})
 	switch {
 	case err != nil:
 		c.t.Errorf("oarlocktest: cannot force-release lock `%s`: %v", name, err)
 	case len(tokens) == 0:
 		c.t.Errorf("oarlocktest: cannot force-release lock `%s`, because it is not held", name)
 	}
-	seam.RenewNow(name)
+	if c.gateway == nil || !c.gateway.hasOutage() {
+		seam.RenewNow(name)
+	}
 }
 
 // Held returns the owners of all held locks, by lock name.
 func (c *Cluster) Held() map[string][]string {
 	c.t.Helper()
-	locks, err := c.client.List(context.Background(), "")
+	locks, err := c.control.List(context.Background(), "")
 	if err != nil {
 		c.t.Errorf("oarlocktest: cannot list the locks: %v", err)
 	}

@@ -211,3 +211,27 @@ func TestServerStopsWithItsTest(t *testing.T) {
 		t.Fatal("the node or the renewals still run")
 	}
 }
+
+func TestOutageAffectsClientsButNotControls(t *testing.T) {
+	cluster := oarlocktest.NewFake(t)
+	lock, err := cluster.Client().Lock(ctx, "outage/a", oarlock.TTL(time.Hour))
+	check(t, err)
+
+	cluster.StartOutage(oarlocktest.LostResponses)
+	_, err = cluster.ClientWithTimeout(100*time.Millisecond).Inspect(ctx, "outage/a")
+	if !errors.Is(err, oarlock.ErrUnreachable) {
+		t.Fatalf("got `%v`; want ErrUnreachable", err)
+	}
+	cluster.Lose("outage/a", "a test")
+	cluster.Hold("outage/a", "anna")
+	if owners := cluster.Held()["outage/a"]; !reflect.DeepEqual(owners, []string{"anna"}) {
+		t.Fatalf("got the owners %v; want anna", owners)
+	}
+	// The holder cannot learn of the loss during the outage.
+	check(t, lock.Err())
+
+	cluster.EndOutage()
+	if err := lock.Release(ctx); !errors.Is(err, oarlock.ErrLost) {
+		t.Fatalf("got `%v`; want ErrLost", err)
+	}
+}

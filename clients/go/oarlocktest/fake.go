@@ -25,16 +25,17 @@ var fakeCount atomic.Int64
 // It supports exclusive and shared locks, permits, multi-lock acquires, FIFO waits, renewal, release,
 // expiry, lock-delay, Inspect, List, Status, ForceRelease, Once, watches and elections. It rejects
 // everything else, such as named holders and build numbers, with a *oarlock.Refused of the type
-// "unsupported"; use Start for those. It checks names and sizes as a node does.
+// "unsupported"; use Start for those. It checks names and sizes as a node does, and can simulate an
+// outage with StartOutage.
 func NewFake(t testing.TB) *Cluster {
 	t.Helper()
 	endpoint := fmt.Sprintf("fake-%d.invalid:7400", fakeCount.Add(1))
-	return newCluster(t, endpoint, handlerTransport{NewHandler()})
+	return newCluster(t, endpoint, newGateway())
 }
 
 // NewHandler returns the HTTP API of a new in-memory cluster, for a test that has to serve it to
-// another process.
-func NewHandler() http.Handler { return newFake() }
+// another process. The handler also has the methods StartOutage and EndOutage of a Cluster.
+func NewHandler() http.Handler { return newGateway() }
 
 // featureLevel is the level that the fake reports in "bad-request", as a node does.
 const featureLevel = 10

@@ -218,6 +218,22 @@ class Fake(CommonTests, unittest.TestCase):
                 call()
             self.assertEqual(caught.exception.type, "unsupported")
 
+    def test_outage_affects_clients_but_not_controls(self) -> None:
+        lock = self.client.lock("a", ttl=LONG).acquire()
+        self.assertRaisesRegex(ValueError, "unknown outage", self.cluster.start_outage, "down")
+
+        self.cluster.start_outage("lost-responses")
+        self.assertRaises(Unreachable, self.cluster.client(timeout=0.1).inspect, "a")
+        with self.assertRaises(Unreachable):
+            asyncio.run(self.cluster.async_client(timeout=0.1).inspect("a"))
+        self.cluster.lose("a")
+        self.cluster.hold("a", "anna")
+        self.assertEqual(self.cluster.held(), {"a": ["anna"]})
+        self.assertFalse(lock.lost, "the holder cannot learn of the loss during the outage")
+
+        self.cluster.end_outage()
+        self.assertRaises(LockLost, lock.release)
+
     def test_closed_fake_is_unreachable_and_ends_its_locks(self) -> None:
         lock = self.client.lock("a").acquire()
         self.cluster.close()

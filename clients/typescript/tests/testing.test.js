@@ -144,6 +144,22 @@ test("fake rejects what it does not support", async () => {
   await assert.rejects(client.acquire("a//b"), { code: "bad-name" });
 });
 
+test("outage affects clients but not controls", async () => {
+  const cluster = fakeCluster();
+  const lock = await cluster.client().acquire("a", { ttl: "1h" });
+  assert.throws(() => cluster.startOutage("down"), /unknown outage/);
+
+  cluster.startOutage("lost-responses");
+  await assert.rejects(cluster.client({ timeout: 0.1 }).inspect("a"), { name: "Unreachable" });
+  await cluster.lose("a");
+  await cluster.hold("a", "anna");
+  assert.deepEqual(await cluster.held(), { a: ["anna"] });
+  assert.ok(!lock.signal.aborted, "the holder cannot learn of the loss during the outage");
+
+  cluster.endOutage();
+  await assert.rejects(lock.release(), { name: "LockLost" });
+});
+
 test("closing the fake ends its waits", async () => {
   const cluster = fakeCluster();
   await cluster.hold("a");

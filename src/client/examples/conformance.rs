@@ -14,7 +14,7 @@ use std::str::FromStr;
 use std::thread;
 use std::time::Duration;
 
-use oarlock_client::testing::FakeNode;
+use oarlock_client::testing::{FakeNode, Outage};
 use oarlock_client::{Client, ClientError, LockBuilder, LockGuard, Options, since_boot};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
@@ -120,7 +120,8 @@ fn client_or_refuse(client: &Result<Client, String>, label: &str) -> Option<Clie
     }
 }
 
-/// Serves the in-memory fake on a free loopback port until standard input closes.
+/// Serves the in-memory fake on a free loopback port until standard input closes. Each line of the
+/// input selects an outage.
 async fn serve_fake(mut input: mpsc::Receiver<String>) -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("listening {}", listener.local_addr()?);
@@ -132,7 +133,16 @@ async fn serve_fake(mut input: mpsc::Receiver<String>) -> io::Result<()> {
                 stream.set_nodelay(true)?;
                 tokio::spawn(node.clone().serve(stream));
             }
-            line = input.recv() => if line.is_none() { return Ok(()) },
+            line = input.recv() => {
+                let Some(line) = line else { return Ok(()) };
+                match line.as_str() {
+                    "unreachable" => node.start_outage(Outage::Unreachable),
+                    "lost-requests" => node.start_outage(Outage::LostRequests),
+                    "lost-responses" => node.start_outage(Outage::LostResponses),
+                    _ => node.end_outage(),
+                }
+                println!("outage {line}");
+            }
         }
     }
 }

@@ -8,8 +8,9 @@
 //! renewals, releases, failure reports without `keep`, expiry, lock-delay, inspection, listing,
 //! force release, `once` and watches. It rejects everything else with the problem type
 //! `not-implemented`. It runs on real time, and reports the Unix epoch as the wall-clock time of
-//! every grant.
+//! every grant. Only the fake can simulate an [`Outage`].
 
+mod outage;
 mod process;
 mod server;
 mod table;
@@ -23,6 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use tokio::io::duplex;
 use tokio::sync::watch;
 
+pub use self::outage::Outage;
 use self::process::DevProcess;
 pub use self::server::FakeNode;
 use crate::ListOptions;
@@ -47,28 +49,24 @@ pub fn in_memory_fences() -> Fences {
 /// A cluster that belongs to one test. The controls panic if they fail, like assertions.
 pub struct TestCluster {
     options: Options,
+    /// The options of the controls, which keep working during an outage.
+    control_options: Options,
     revocations: watch::Sender<Revocations>,
+    fake: Option<FakeNode>,
     _process: Option<DevProcess>,
 }
 
 impl TestCluster {
     /// Creates a fake that needs no binary and no socket.
     pub fn in_memory() -> Self {
-        // Distinct endpoints keep the local wait queues of concurrent tests apart. An IP address
-        // needs no lookup, and nothing can listen on port 0.
-        static CREATED: AtomicU32 = AtomicU32::new(0);
-        let ip = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + CREATED.fetch_add(1, Relaxed));
-
         let node = FakeNode::default();
-        let identity = Identity::default().with_connector(Arc::new(move |_address| {
-            let (client_end, node_end) = duplex(PIPE_BYTES);
-            tokio::spawn(node.clone().serve(node_end));
-            let stream: Box<dyn ByteStream> = Box::new(client_end);
-            Box::pin(std::future::ready(Ok(stream)))
-        }));
-        let options =
-            Options { endpoints: vec![format!("{ip}:0")], identity, ..Options::default() };
-        Self { options, revocations: watch::Sender::default(), _process: None }
+        Self {
+            options: in_memory_options(node.clone()),
+            control_options: in_memory_options(node.without_outages()),
+            revocations: watch::Sender::default(),
+            fake: Some(node),
+            _process: None,
+        }
     }
 
     /// Starts `oarlock dev --nodes 1` on free loopback ports, and blocks until it is ready. The
@@ -76,7 +74,13 @@ impl TestCluster {
     pub fn start() -> io::Result<Self> {
         let process = DevProcess::start()?;
         let options = Options { endpoints: vec![process.endpoint()], ..Options::default() };
-        Ok(Self { options, revocations: watch::Sender::default(), _process: Some(process) })
+        Ok(Self {
+            control_options: options.clone(),
+            options,
+            revocations: watch::Sender::default(),
+            fake: None,
+            _process: Some(process),
+        })
     }
 
     /// Creates a client for the code under test.
@@ -90,6 +94,30 @@ impl TestCluster {
         self.options.clone()
     }
 
+    /// Cuts all clients off from the fake until [`TestCluster::end_outage`], and interrupts their
+    /// waits and watches. The other controls keep working. Panics for a real node.
+    ///
+    /// A call fails only at [`Options::deadline`], so give the client a short one.
+    pub fn start_outage(&self, outage: Outage) {
+        self.fake().start_outage(outage);
+    }
+
+    /// Ends the outage, if there is one. Panics for a real node.
+    pub fn end_outage(&self) {
+        self.fake().end_outage();
+    }
+
+    fn fake(&self) -> &FakeNode {
+        let Some(node) = &self.fake else {
+            panic!("a real node cannot simulate an outage; use `TestCluster::in_memory`");
+        };
+        node
+    }
+
+    fn control(&self) -> Client {
+        Client::new(self.control_options.clone())
+    }
+
     /// Makes another client, `owner`, hold a free lock until [`TestCluster::release`].
     pub async fn hold(&self, name: &str, owner: &str) -> Lease {
         let request = AcquireRequest {
@@ -97,7 +125,7 @@ impl TestCluster {
             ttl_ms: TtlMs::Forever,
             ..AcquireRequest::default()
         };
-        match self.client().acquire(name, request).await {
+        match self.control().acquire(name, request).await {
             Ok((lease, _)) => lease,
             Err(error) => panic!("cannot hold `{name}`: {error}"),
         }
@@ -105,18 +133,22 @@ impl TestCluster {
 
     /// Releases a lease from [`TestCluster::hold`].
     pub async fn release(&self, lease: &Lease) {
-        if let Err(error) = self.client().release(&lease.lease_id).await {
+        if let Err(error) = self.control().release(&lease.lease_id).await {
             panic!("cannot release `{}`: {error}", lease.lock);
         }
     }
 
-    /// Force-releases a held lock, without a lock-delay. Its guards notice the loss immediately.
+    /// Force-releases a held lock, without a lock-delay. Its guards notice the loss immediately,
+    /// except during an outage.
     pub async fn lose(&self, name: &str, reason: &str) {
-        let grants = match self.client().force_release(name, None, reason, Some(0)).await {
+        let grants = match self.control().force_release(name, None, reason, Some(0)).await {
             Ok(response) => response.released,
             Err(error) => panic!("cannot lose `{name}`: {error}"),
         };
         assert!(!grants.is_empty(), "cannot lose `{name}`: the lock is not held");
+        if self.fake.as_ref().is_some_and(FakeNode::has_outage) {
+            return;
+        }
 
         // Tell the guards directly. They would otherwise notice the loss only at their next
         // renewal.
@@ -130,7 +162,7 @@ impl TestCluster {
 
     /// Returns the holders of a lock.
     pub async fn holders(&self, name: &str) -> Vec<Holder> {
-        match self.client().inspect(name, false).await {
+        match self.control().inspect(name, false).await {
             Ok(lock) => lock.holders,
             Err(error) => panic!("cannot inspect `{name}`: {error}"),
         }
@@ -138,7 +170,7 @@ impl TestCluster {
 
     /// Returns the names of all held locks, sorted.
     pub async fn held_locks(&self) -> Vec<String> {
-        let client = self.client();
+        let client = self.control();
         let mut names = Vec::new();
         let mut cursor = None;
         loop {
@@ -166,4 +198,20 @@ impl TestCluster {
             }
         }
     }
+}
+
+/// Returns the options of a client that reaches `node` through in-memory connections.
+fn in_memory_options(node: FakeNode) -> Options {
+    // Distinct endpoints keep the local wait queues of concurrent tests apart. An IP address needs
+    // no lookup, and nothing can listen on port 0.
+    static CREATED: AtomicU32 = AtomicU32::new(0);
+    let ip = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + CREATED.fetch_add(1, Relaxed));
+
+    let identity = Identity::default().with_connector(Arc::new(move |_address| {
+        let (client_end, node_end) = duplex(PIPE_BYTES);
+        tokio::spawn(node.clone().serve(node_end));
+        let stream: Box<dyn ByteStream> = Box::new(client_end);
+        Box::pin(std::future::ready(Ok(stream)))
+    }));
+    Options { endpoints: vec![format!("{ip}:0")], identity, ..Options::default() }
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
@@ -25,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use super::outage::{Outage, no_leader, unknown_outcome};
 use super::table::{Outcome, Progress, Table, problem};
 use crate::acquire::route::to_multi_lock;
 use crate::acquire::validation::{self, check, check_name};
@@ -77,15 +79,35 @@ pub struct FakeNode {
     table: Arc<Mutex<Table>>,
     /// The revision of the last event, which wakes the streams.
     revision: watch::Sender<usize>,
+    outage: watch::Sender<Option<Outage>>,
 }
 
 impl FakeNode {
+    /// Starts an outage; see [`TestCluster::start_outage`](super::TestCluster::start_outage).
+    pub fn start_outage(&self, outage: Outage) {
+        self.outage.send_replace(Some(outage));
+    }
+
+    /// Ends the outage, if there is one.
+    pub fn end_outage(&self) {
+        self.outage.send_replace(None);
+    }
+
+    pub(super) fn has_outage(&self) -> bool {
+        self.outage.borrow().is_some()
+    }
+
+    /// Returns a node with the same locks, which the outages of this node do not affect.
+    pub(super) fn without_outages(&self) -> Self {
+        Self { outage: watch::Sender::default(), ..self.clone() }
+    }
+
     /// Serves HTTP/1.1 on one connection until it closes.
     pub async fn serve(self, connection: impl AsyncRead + AsyncWrite + Unpin) {
         let handler = service_fn(|request| {
             let node = self.clone();
             async move {
-                let result = node.route(request).await;
+                let result = node.respond(request).await;
                 Ok::<_, !>(result.unwrap_or_else(|problem| error_response(&problem)))
             }
         });
@@ -112,11 +134,41 @@ impl FakeNode {
         result
     }
 
-    async fn route(&self, request: Request<Incoming>) -> Outcome<HttpResponse> {
+    /// Handles a request as the current outage allows.
+    async fn respond(&self, request: Request<Incoming>) -> Outcome<HttpResponse> {
         let (head, incoming) = request.into_parts();
         let body = incoming.collect().await.map_err(bad_request)?.to_bytes();
-        let query = Query::parse(head.uri.query().unwrap_or_default());
         let wants_stream = head.headers.get(ACCEPT).is_some_and(|accept| accept == EVENT_STREAM);
+
+        // A node is live even without a leader.
+        if head.uri.path() == "/livez" {
+            return Ok(json_response(200, &json!({})));
+        }
+
+        let outage = *self.outage.borrow();
+        match outage {
+            None => tokio::select! {
+                biased;
+                () = self.until_outage() => Err(unknown_outcome()),
+                result = self.route(&head, &body, wants_stream) => result,
+            },
+            Some(Outage::Unreachable) => Err(no_leader()),
+            Some(Outage::LostRequests) => Err(unknown_outcome()),
+            Some(Outage::LostResponses) => {
+                // As a stream, an acquire returns as soon as it is queued.
+                let _lost = self.route(&head, &body, true).await;
+                Err(unknown_outcome())
+            }
+        }
+    }
+
+    async fn until_outage(&self) {
+        // The channel cannot close, because this node has a sender.
+        let _ = self.outage.subscribe().wait_for(Option::is_some).await;
+    }
+
+    async fn route(&self, head: &Parts, body: &[u8], wants_stream: bool) -> Outcome<HttpResponse> {
+        let query = Query::parse(head.uri.query().unwrap_or_default());
 
         // The third segment is the rest of the path, because a lock name may contain slashes.
         let path = percent_decode(head.uri.path());
@@ -131,13 +183,12 @@ impl FakeNode {
         }
 
         let value = match (head.method.as_str(), segments.as_slice()) {
-            ("GET", ["livez"]) => json!({}),
             ("POST", ["v1", "locks"]) => {
-                return self.acquire(parse(&body)?, multi_lock_body, wants_stream).await;
+                return self.acquire(parse(body)?, multi_lock_body, wants_stream).await;
             }
             // The fake supports no query here, such as that of a dry run.
             ("POST", ["v1", "locks", name]) if query.is_empty() => {
-                let WithTerms { request, terms } = parse::<WithTerms<AcquireRequest>>(&body)?;
+                let WithTerms { request, terms } = parse::<WithTerms<AcquireRequest>>(body)?;
                 let request = WithTerms { terms, ..to_multi_lock(name, &request) };
                 return self.acquire(request, single_lock_body, wants_stream).await;
             }
@@ -153,7 +204,7 @@ impl FakeNode {
             ("DELETE", ["v1", "leases", lease_id]) => {
                 json!(self.with_table(|table| table.release(lease_id))?)
             }
-            ("POST", ["v1", "failures"]) => self.report_failure(&parse(&body)?)?,
+            ("POST", ["v1", "failures"]) => self.report_failure(&parse(body)?)?,
             ("GET", ["v1", "watch"]) => {
                 let after_revision = watch_start(&head.headers, &query)?;
                 return Ok(self.watch(prefix.to_owned(), after_revision));
@@ -235,7 +286,7 @@ impl FakeNode {
         }
 
         let node = self.clone();
-        Ok(stream(move |events| async move {
+        Ok(self.stream(move |events| async move {
             let last_event = match node.wait(&request_id, Some(&events)).await {
                 Ok(leases) => event("granted", &grant_body(&leases)),
                 Err(problem) => event("refused", &json!(problem)),
@@ -289,7 +340,7 @@ impl FakeNode {
         };
 
         let node = self.clone();
-        stream(move |events| async move {
+        self.stream(move |events| async move {
             loop {
                 let changes = node.with_table(|table| {
                     table.events.get(last_revision..).unwrap_or_default().to_vec()
@@ -305,6 +356,30 @@ impl FakeNode {
                 let _ = timeout(HEARTBEAT_INTERVAL, revision.changed()).await;
             }
         })
+    }
+
+    /// Responds with an event stream, which a task fills until the client disconnects or an outage
+    /// starts.
+    fn stream<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        fill: impl FnOnce(mpsc::Sender<Bytes>) -> F,
+    ) -> HttpResponse {
+        let (events, receiver) = mpsc::channel(1);
+        let filling = fill(events.clone());
+
+        let node = self.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = node.until_outage() => {}
+                () = events.closed() => {}
+                () = filling => {}
+            }
+        });
+
+        let mut response = Response::new(Either::Right(EventBody(receiver)));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
+        response
     }
 }
 
@@ -388,25 +463,6 @@ fn event(kind: &str, data: &Value) -> String {
 async fn send(events: &mpsc::Sender<Bytes>, text: String) {
     // If the client has disconnected, `stream` ends the task.
     let _ = events.send(text.into()).await;
-}
-
-/// Responds with an event stream, which a task fills until the client disconnects.
-fn stream<F: Future<Output = ()> + Send + 'static>(
-    fill: impl FnOnce(mpsc::Sender<Bytes>) -> F,
-) -> HttpResponse {
-    let (events, receiver) = mpsc::channel(1);
-    let filling = fill(events.clone());
-
-    tokio::spawn(async move {
-        tokio::select! {
-            () = filling => {}
-            () = events.closed() => {}
-        }
-    });
-
-    let mut response = Response::new(Either::Right(EventBody(receiver)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
-    response
 }
 
 /// The streaming response body through which the fake server for unit tests sends server-sent

@@ -3,12 +3,15 @@
 // here, because this package cannot import oarlock.
 package seam
 
-import "net/http"
+import (
+	"net/http"
+	"time"
+)
 
 var (
 	// NewClient returns an *oarlock.Client that ignores the environment and logs nothing. If
-	// transport is not nil, it carries all requests.
-	NewClient func(endpoint string, transport http.RoundTripper) (any, error)
+	// transport is not nil, it carries all requests. A timeout of zero selects the default.
+	NewClient func(endpoint string, transport http.RoundTripper, timeout time.Duration) (any, error)
 	// RenewNow renews every lease that this process holds on a lock, and returns when each renewal
 	// has finished. A revoked lease is then known to be lost.
 	RenewNow func(name string)

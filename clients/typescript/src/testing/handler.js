@@ -365,4 +365,4 @@ function unsupported(what) {
   return new Rejection(400, "bad-request", detail);
 }
 
-module.exports = { FakeServer };
+module.exports = { FakeServer, finish };

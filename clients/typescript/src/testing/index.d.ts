@@ -13,7 +13,8 @@ export interface TestCluster {
   hold(name: string, owner?: string): Promise<{ token: number; release(): Promise<void> }>;
   /**
    * Force-releases the lock without a lock-delay. When the promise resolves, the application's
-   * `Lock` is lost and its signal is aborted. Throws if nobody holds the lock.
+   * `Lock` is lost and its signal is aborted, except during an outage. Throws if nobody holds the
+   * lock.
    */
   lose(name: string, reason?: string): Promise<void>;
   /** Returns the owners of each held lock, by lock name. */
@@ -23,7 +24,24 @@ export interface TestCluster {
   [Symbol.asyncDispose](): Promise<void>;
 }
 
+/**
+ * What happens to the writes of the application during an outage. Reads throw `Unreachable`.
+ *
+ * - `unreachable`: They are not applied, and throw `Unreachable`.
+ * - `lost-requests`: They are not applied, and throw `UnknownOutcome`.
+ * - `lost-responses`: They are applied, and throw `UnknownOutcome`.
+ */
+export type Outage = "unreachable" | "lost-requests" | "lost-responses";
+
 export interface FakeCluster extends TestCluster {
+  /**
+   * Cuts all clients off from the cluster, and interrupts their waits and watches. Their locks are
+   * lost at the local deadlines. The cluster itself keeps running, so leases expire, and the other
+   * controls work. A call fails only at the client's `timeout`, so pass a short one to `client`.
+   */
+  startOutage(outage: Outage): void;
+  /** Ends the outage, if there is one. */
+  endOutage(): void;
   /** A request listener for `http.createServer`, to make the fake available to other processes. */
   readonly handler: (request: any, response: any) => void;
 }

@@ -11,6 +11,7 @@ const { holdingsOf } = require("../held.js");
 const { Nodes } = require("../nodes.js");
 const { acquireRequest, singleLockSpec } = require("../requests.js");
 const { readSettings, TEST_SETUP } = require("../settings.js");
+const { Gateway } = require("./gateway.js");
 const { FakeServer } = require("./handler.js");
 const { createPipe } = require("./pipe.js");
 const { startNode } = require("./process.js");
@@ -22,20 +23,26 @@ const HOLD_TTL = "1d";
 
 class TestCluster {
   #options;
+  /** The cluster as the application's clients know it. */
+  #cluster;
   #nodes;
   #admin;
   #stop;
+  #gateway;
 
   /**
-   * @param {string} endpoints
+   * @param {{ endpoints: string }} options Those of the application's clients.
+   * @param {{ endpoints: string }} control Those of the controls, which no outage affects.
    * @param {() => void | Promise<void>} stop
-   * @param {() => import("node:stream").Duplex} [connect]
+   * @param {Gateway} [gateway]
    */
-  constructor(endpoints, stop, connect) {
-    this.#options = { endpoints, [TEST_SETUP]: { connect } };
-    this.#nodes = new Nodes(readSettings(this.#options, {}));
-    this.#admin = this.client({ timeout: TIMEOUT / 1_000 });
+  constructor(options, control, stop, gateway) {
+    this.#options = options;
+    this.#cluster = new Nodes(readSettings(options, {})).cluster;
+    this.#nodes = new Nodes(readSettings(control, {}));
+    this.#admin = new Client({ ...control, timeout: TIMEOUT / 1_000 });
     this.#stop = stop;
+    this.#gateway = gateway;
   }
 
   /** @param {{ timeout?: number | string | undefined }} [options] */
@@ -67,10 +74,12 @@ class TestCluster {
     if (tokens.length === 0) {
       throw new Error(`cannot lose lock \`${name}\`: it is not held; call lose() while it is`);
     }
+    if (this.#gateway?.outage !== undefined) {
+      return;
+    }
     // The rejected renewal takes the same path as a real loss.
     const lost = holdingsOf(name).filter(({ nodes, leases }) => {
-      return nodes.cluster === this.#nodes.cluster &&
-        leases.some((it) => tokens.includes(it.token));
+      return nodes.cluster === this.#cluster && leases.some((it) => tokens.includes(it.token));
     });
     // A renewal alone does not keep the process alive.
     const keepAlive = setTimeout(() => {}, TIMEOUT);
@@ -101,8 +110,23 @@ let fakes = 0;
 
 function fakeCluster() {
   const fake = new FakeServer();
+  const gateway = new Gateway(fake);
   /** @type {(request: any, response: any) => void} */
-  const handler = (request, response) => void fake.handle(request, response);
+  const handler = (request, response) => void gateway.handle(request, response);
+  const control = inMemoryOptions((request, response) => void fake.handle(request, response));
+  const cluster = new TestCluster(inMemoryOptions(handler), control, () => fake.close(), gateway);
+  return Object.assign(cluster, {
+    handler,
+    startOutage: gateway.startOutage.bind(gateway),
+    endOutage: gateway.endOutage.bind(gateway),
+  });
+}
+
+/**
+ * Returns the options of a client whose requests go to `handler`.
+ * @param {(request: any, response: any) => void} handler
+ */
+function inMemoryOptions(handler) {
   // The server only parses HTTP. It never listens.
   const server = http.createServer(handler);
   const connect = () => {
@@ -110,14 +134,14 @@ function fakeCluster() {
     server.emit("connection", far);
     return near;
   };
-  const cluster = new TestCluster(`fake-${++fakes}.invalid:7400`, () => fake.close(), connect);
-  return Object.assign(cluster, { handler });
+  return { endpoints: `fake-${++fakes}.invalid:7400`, [TEST_SETUP]: { connect } };
 }
 
 /** @param {{ binary?: string | undefined }} options */
 async function startCluster({ binary = process.env.OARLOCK_BIN || "oarlock" } = {}) {
   const { endpoints, stop } = await startNode(binary);
-  return Object.assign(new TestCluster(endpoints, stop), { endpoints });
+  const options = { endpoints, [TEST_SETUP]: {} };
+  return Object.assign(new TestCluster(options, options, stop), { endpoints });
 }
 
 function inMemoryFences() {

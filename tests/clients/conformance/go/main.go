@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log"
 	"net"
 	"net/http"
@@ -52,15 +51,28 @@ func main() {
 	driver.working.Wait()
 }
 
-// serveFake serves the in-memory fake over HTTP until standard input closes.
+// serveFake serves the in-memory fake over HTTP until standard input closes. Each line of the input
+// selects an outage.
 func serveFake() {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
 	}
-	go func() { log.Fatal(http.Serve(listener, oarlocktest.NewHandler())) }()
+	fake := oarlocktest.NewHandler().(interface {
+		http.Handler
+		StartOutage(oarlocktest.Outage)
+		EndOutage()
+	})
+	go func() { log.Fatal(http.Serve(listener, fake)) }()
 	emit("listening", listener.Addr())
-	_, _ = io.Copy(io.Discard, os.Stdin)
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		if lines.Text() == "none" {
+			fake.EndOutage()
+		} else {
+			fake.StartOutage(oarlocktest.Outage(lines.Text()))
+		}
+		emit("outage", lines.Text())
+	}
 }
 
 func (d *driver) start(work func()) {

@@ -220,13 +220,18 @@ def exit_invalid(command: str) -> None:
 
 
 def serve_fake() -> None:
-    """Serves the in-memory fake over HTTP until standard input ends."""
+    """Serves the in-memory fake over HTTP until standard input ends. Each line selects an outage."""
     with FakeCluster() as fake:
         # The fake's state belongs to the client's background event loop.
         starting = asyncio.start_server(fake._serve, "127.0.0.1", 0, backlog=1024)
         server = asyncio.run_coroutine_threadsafe(starting, engine().loop).result()
         emit("listening", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-        sys.stdin.read()
+        for outage in map(str.strip, sys.stdin):
+            if outage == "none":
+                fake.end_outage()
+            else:
+                fake.start_outage(outage)
+            emit("outage", outage)
 
 
 def main() -> None:

@@ -87,7 +87,7 @@ class Context:
         self.node_logs = ""
         #: False for the driver of the CLI.
         self.is_library = driver.is_library
-        self._driver = driver
+        self.driver = driver
         self._barrier = barrier
         self._servers = contextlib.AsyncExitStack()
 
@@ -124,7 +124,7 @@ class Context:
         named = {f"OARLOCK_{name}": text for name, text in variables.items()}
         named |= {"OARLOCK_BIN": self.cluster.program, **others}
         letter = "ABCDEFGHIJ"[len(self.clients)]
-        client = await Client.start(self._driver, f"{self._driver.name} {letter}", named, launcher)
+        client = await Client.start(self.driver, f"{self.driver.name} {letter}", named, launcher)
         self.clients.append(client)
         return client
 
@@ -174,7 +174,7 @@ class Context:
 
     def name(self, part: str = "lock") -> str:
         """Returns a lock name that no other driver uses."""
-        return f"{self._driver.name.replace(':', '-')}/{id(self)}/{part}"
+        return f"{self.driver.name.replace(':', '-')}/{id(self)}/{part}"
 
     async def shared_fault(self, action: Callable[[], Awaitable[object]]) -> None:
         """Waits for the other drivers, and then runs the action once for all of them."""
@@ -293,6 +293,8 @@ SHARED, SECURE = "shared", "certified"
 MOCK = "mock"
 #: A cluster of one node for each scenario and driver, which the scenario may change or replace.
 PRIVATE = "private"
+#: No real cluster. The scenario tests a feature of the in-memory fakes, and runs only with `--fake`.
+FAKE = "fake"
 #: The languages whose drivers implement the optional part of the line protocol, such as `call`.
 WITH_CALLS = ("python", "go", "typescript")
 
@@ -305,7 +307,7 @@ def scenario(
     """Registers a function as a scenario."""
 
     def add(act: Callable[[Context], Awaitable[None]]) -> Callable[[Context], Awaitable[None]]:
-        is_on_fake, is_on_command = on_fake and cluster == SHARED, on_command and cluster != MOCK
+        is_on_fake, is_on_command = on_fake and cluster in (SHARED, FAKE), on_command and cluster != MOCK
         SCENARIOS.append(Scenario(title, act, cluster, is_on_fake, is_on_command, languages))
         return act
 

@@ -45,6 +45,17 @@ class FakeCluster(Cluster):
         """Returns the fake, which does not need to implement `GET /v1/cluster`."""
         return self._node
 
+    def set_outage(self, outage: str) -> None:
+        """Starts an outage, or ends it for `none`, and waits until the driver has done so."""
+        process, confirmation = self._node.process, f"outage {outage}\n".encode()
+        assert process is not None and process.stdin is not None, "the driver runs, with a pipe as its input"
+        earlier = self._node.log.read_bytes().count(confirmation)
+        process.stdin.write(f"{outage}\n".encode())
+        process.stdin.flush()
+        eventually(
+            f"the driver prints `outage {outage}`", lambda: self._node.log.read_bytes().count(confirmation) > earlier
+        )
+
     def close(self) -> None:
         """Closes the driver's input, and checks that it exits."""
         try:

@@ -10,7 +10,7 @@ import time
 
 from testbed import binary
 
-from .context import MOCK, Scenario
+from .context import FAKE, MOCK, Scenario
 from .drivers import LANGUAGES, Driver, driver
 from .runner import Outcome, Runner
 from .scenarios import SCENARIOS
@@ -43,7 +43,7 @@ def main() -> int:
         for scenario in SCENARIOS
         if any(text in scenario.title for text in texts)
         and any(map(scenario.applies_to, drivers))
-        and (scenario.on_fake or not arguments.fake)
+        and (scenario.on_fake if arguments.fake else scenario.cluster != FAKE)
         and (scenario.cluster == MOCK or not arguments.mock)
     ]
     for text in texts:

@@ -13,7 +13,7 @@ from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, in_thread
 
 from .checker import check_history
 from .clock import StallMonitor
-from .context import MOCK, PRIVATE, SECURE, SHARED, Context, FaultBarrier, Scenario
+from .context import FAKE, MOCK, PRIVATE, SECURE, SHARED, Context, FaultBarrier, Scenario
 from .drivers import Driver
 from .failure import ConformanceError, TimingError, UnsupportedHostError
 from .fake_cluster import FakeCluster
@@ -134,7 +134,8 @@ class Runner:
         scenario = job.outcome.scenario
         failure = None
         try:
-            async with self._slots if scenario.cluster in (SHARED, SECURE, MOCK, PRIVATE) else contextlib.nullcontext():
+            is_limited = scenario.cluster in (SHARED, SECURE, MOCK, PRIVATE, FAKE)
+            async with self._slots if is_limited else contextlib.nullcontext():
                 failed = await self._try(scenario, context, contexts)
         except UnsupportedHostError as error:
             failed, job.outcome.skipped = None, str(error)

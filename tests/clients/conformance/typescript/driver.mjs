@@ -258,9 +258,19 @@ function runCommands() {
 }
 
 function serveFake() {
-  const server = createServer(fakeCluster().handler);
+  const fake = fakeCluster();
+  const server = createServer(fake.handler);
   server.listen(0, "127.0.0.1", () => write(`listening 127.0.0.1:${server.address().port}`));
-  process.stdin.on("end", () => process.exit(0)).resume();
+  const lines = createInterface({ input: process.stdin });
+  lines.on("close", () => process.exit(0));
+  lines.on("line", (outage) => {
+    if (outage === "none") {
+      fake.endOutage();
+    } else {
+      fake.startOutage(outage);
+    }
+    write(`outage ${outage}`);
+  });
 }
 
 if (process.argv[2] === "serve-fake") {

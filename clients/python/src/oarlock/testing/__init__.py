@@ -7,12 +7,13 @@ applications use the real client with both:
         cluster.hold("reports/daily", owner="another host")
         assert not run_report(cluster.client())
 
-With pytest, the fixtures `oarlock_fake` and `oarlock_cluster` provide them.
+With pytest, the fixtures `oarlock_fake` and `oarlock_cluster` provide them. Only the fake can
+simulate an outage.
 """
 
 from ._cluster import Cluster
 from ._dev import DevCluster
-from ._fake import FakeCluster
+from ._fake import FakeCluster, Outage
 from ._fences import in_memory_fences
 
-__all__ = ["Cluster", "DevCluster", "FakeCluster", "in_memory_fences"]
+__all__ = ["Cluster", "DevCluster", "FakeCluster", "Outage", "in_memory_fences"]

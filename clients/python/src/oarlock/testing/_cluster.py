@@ -40,11 +40,13 @@ class _AsyncTestClient(_IgnoresEnvironment, AsyncClient):
 class Cluster:
     """A cluster for tests. Close it, or use it in a `with` statement."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, control_endpoint: str | None = None) -> None:
         #: The value for `Client(endpoints)` or `OARLOCK_ENDPOINTS`.
         self.endpoint = endpoint
-        self._client = self.client(timeout=TIMEOUT)
-        _open_endpoints.add(endpoint)
+        self._client = self.client()
+        self._control = _TestClient(control_endpoint or endpoint, timeout=TIMEOUT)
+        self._endpoints = {endpoint, control_endpoint or endpoint}
+        _open_endpoints.update(self._endpoints)
 
     def client(self, **settings: Any) -> Client:  # noqa: ANN401
         """Returns a client for this cluster. It ignores the `OARLOCK_*` variables."""
@@ -58,11 +60,11 @@ class Cluster:
         """Makes someone else hold a free lock. Returns a function that releases it."""
         check_acquire([Claim(name)], owner, {})
         body = {"owner": owner, "ttl_ms": None, "request_id": new_request_id()}
-        grant = finish(self._client._send(Request("POST", lock_path(name), "lease_id", body)))
+        grant = finish(self._control._send(Request("POST", lock_path(name), "lease_id", body)))
         request = Request("DELETE", f"/v1/leases/{grant.data['lease_id']}", "released")
 
         def release() -> None:
-            finish(self._client._send(request))
+            finish(self._control._send(request))
 
         return release
 
@@ -70,11 +72,14 @@ class Cluster:
         """Force-releases a lock. When this returns, its holders in this process have lost it.
 
         The lock is available again immediately. Raises `LookupError` if it is not held.
+        During an outage, the holders notice nothing.
         """
-        tokens = self._client.force_release(name, reason=reason, all=True, lock_delay=0)
+        tokens = self._control.force_release(name, reason=reason, all=True, lock_delay=0)
         if not tokens:
             raise LookupError(f"lock `{name}` is not held; call lose() after it was acquired")
+        self._notify_holders(name, tokens)
 
+    def _notify_holders(self, name: str, tokens: tuple[int, ...]) -> None:
         async def renew_now() -> None:
             for holding in list(engine().held.get(name, ())):
                 if any(lease.token in tokens for lease in holding.leases):
@@ -86,7 +91,7 @@ class Cluster:
         """Returns the owners of each held lock, by lock name."""
         return {
             state["lock"]: [holder["owner"] for holder in state["holders"]]
-            for state in self._client.list()
+            for state in self._control.list()
             if state["held"]
         }
 
@@ -94,9 +99,10 @@ class Cluster:
         """Stops the cluster. Locks that are still held count as released."""
 
         async def disconnect() -> None:
-            engine().disconnect(self.endpoint)
+            for endpoint in self._endpoints:
+                engine().disconnect(endpoint)
 
-        _open_endpoints.discard(self.endpoint)
+        _open_endpoints.difference_update(self._endpoints)
         finish(Watchdog(Work(engine(), disconnect), "closing the test cluster", TIMEOUT))
 
     def __enter__(self: C) -> C:
