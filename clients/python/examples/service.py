@@ -19,49 +19,29 @@ from collections.abc import AsyncIterator
 
 from fastapi import FastAPI, HTTPException, Request
 
-from oarlock import AsyncClient, LockHeld, lock_name
+from oarlock import AsyncClient, AsyncLock, LockHeld, lock_name
 
 ELECTION = "report-service/leader"
 
 log = logging.getLogger("uvicorn.error")
 
 
-async def clean_up_reports(token: int) -> None:
-    """The job that must run in only one worker. It would send `token` with each write."""
+async def clean_up_reports(lock: AsyncLock) -> None:
+    """The job that must run in only one worker. It would send `lock.token` with each write."""
     while True:
-        log.info("cleaning up with fencing token %d", token)
+        log.info("cleaning up with fencing token %d", lock.token)
         await asyncio.sleep(60)
-
-
-async def lead(client: AsyncClient, stopping: asyncio.Event) -> None:
-    """Runs the job whenever this worker is the leader, until the worker stops."""
-    while True:
-        try:
-            # The job is cancelled as soon as the lock is no longer held.
-            async with client.campaign(ELECTION, cancel_on_loss=True) as leadership:
-                await clean_up_reports(leadership.token)
-        except (Exception, asyncio.CancelledError):
-            # The job can raise either, also while it is cancelled. Only a shutdown ends the loop.
-            if stopping.is_set():
-                raise
-            log.exception("not the leader; campaigning again")
-            await asyncio.sleep(1)
 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, AsyncClient]]:
-    """Runs `lead` from startup to shutdown, and provides the client to the requests."""
+    """Campaigns from startup to shutdown, and provides the client to the requests."""
     client = AsyncClient()
-    stopping = asyncio.Event()
-    leading = asyncio.create_task(lead(client, stopping))
-    try:
+    # The end of the group waits until the job has stopped and the lock is released.
+    async with asyncio.TaskGroup() as tasks:
+        leading = tasks.create_task(client.lead(ELECTION, clean_up_reports))
         yield {"oarlock": client}
-    finally:
-        stopping.set()
         leading.cancel()
-        # The task releases the lock while it unwinds. Without this wait, the process would exit
-        # first, and the next leader would have to wait for the TTL.
-        await asyncio.wait({leading})
 
 
 app = FastAPI(lifespan=lifespan)

@@ -11,9 +11,9 @@ import inspect
 import math
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import MethodType, TracebackType
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Any, Generic, Literal, NoReturn, TypeVar, cast
 
 from . import _clock, _holders, _requests
 from ._acquisition import Acquisition
@@ -22,6 +22,7 @@ from ._durations import Duration, seconds
 from ._engine import Watchdog
 from ._errors import LockHeld, LockLost, OarlockError
 from ._event import OneShotEvent
+from ._leading import repeat_terms
 from ._release import lost
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim
@@ -238,6 +239,33 @@ class AsyncClient(BaseClient):
             on_lost=on_lost,
             cancel_on_loss=cancel_on_loss,
         )
+
+    async def lead(
+        self,
+        name: str,
+        work: Callable[[AsyncLock], Awaitable[object]],
+        *,
+        ttl: Duration = 15.0,
+        owner: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        reason: str | None = None,
+    ) -> NoReturn:
+        """Runs `work` whenever this process is the leader, until the call is cancelled.
+
+        A loss of the lock cancels `work`. Whenever `work` ends, the client releases the lock, and
+        campaigns again after a second. Errors of the campaign and of `work` go to the logger
+        `oarlock`. Cancelling the call cancels `work`, waits for its end, and releases the lock.
+        """
+        check_work(work)
+        leadership = self.campaign(
+            name, ttl=ttl, owner=owner, metadata=metadata, reason=reason, cancel_on_loss=True
+        )
+
+        async def run_term() -> None:
+            async with leadership:
+                await work(leadership)
+
+        await repeat_terms(name, run_term)
 
     async def leader(self, name: str) -> Leader | None:
         """Returns the current leader of an election, or `None` if there is none."""

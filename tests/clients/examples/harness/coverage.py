@@ -32,7 +32,7 @@ EXAMPLE_PAGES = (
 ACQUIRES_A_LOCK = re.compile(
     r"oarlock,? (run|acquire|lock|notify),? |/v1/(locks|hold)/"
     r"|fenced-write|oarlock_fence|backend \"http\"|@SchedulerLock|/acquire |\$api/lock "
-    r"|\.(locks?|withLocks?|tryLock|campaign|once|acquire)\(",
+    r"|\.(locks?|withLocks?|tryLock|campaign|lead|once|acquire)\(",
     re.IGNORECASE,
 )
 

@@ -59,7 +59,8 @@ def uvicorn(host: Host) -> list[str]:
 
 async def service_leader(host: Host) -> list[str]:
     """Runs the service, with the work as its background job."""
-    write_program(host, "service.py", read(SERVICE), {"await clean_up_reports(": "await work.run_async("})
+    job = {"ELECTION, clean_up_reports": "ELECTION, lambda lock: work.run_async(lock.token)"}
+    write_program(host, "service.py", read(SERVICE), job)
     return uvicorn(host)
 
 
