@@ -187,7 +187,7 @@ Issues = "{url}/issues"
 def rename_go_module(edits: Edits, module: str) -> None:
     """Replaces the local module path with one that `go get` can fetch."""
     readme = f"{GO_DIRECTORY}/README.md"
-    for file in [readme, *files_containing(f'"{LOCAL_GO_MODULE}', "*.go")]:
+    for file in [readme, "docs/guides/sharding.md", *files_containing(f'"{LOCAL_GO_MODULE}', "*.go")]:
         # The path ends in `go`, so the import spells out the package's name for the reader.
         text = re.sub(rf'(?m)^([ \t]+|import )"{LOCAL_GO_MODULE}"$', rf'\1oarlock "{module}"', edits[file])
         edits[file] = re.sub(rf'(?m)^([ \t]+|import )"{LOCAL_GO_MODULE}(/[\w/]+)"$', rf'\1"{module}\2"', text)

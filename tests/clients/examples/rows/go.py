@@ -71,10 +71,10 @@ def _program(fragment: str, declarations: str = "") -> str:
     return "package main\n" + "".join(f'import "{package}"\n' for package in [MODULE, *used]) + code
 
 
-async def _build(name: str, program: str) -> str:
+async def build(name: str, program: str) -> str:
     """Compiles a program together with the work, once for all trials, and returns the path of its binary."""
 
-    async def build(directory: Path) -> None:
+    async def compile_in(directory: Path) -> None:
         modules = {MODULE: ROOT / "clients/go"}
         if DRIVER in program:
             modules[DRIVER] = await _libraries.debian_files("golang-github-lib-pq-dev") / "gocode/src" / DRIVER
@@ -85,7 +85,7 @@ async def _build(name: str, program: str) -> str:
         variables = os.environ | {"GOFLAGS": "", "GOPROXY": "off", "GOTOOLCHAIN": "local", "GOWORK": "off"}
         await run("go", "build", "-ldflags=-s", "-o", "example", cwd=directory, env=variables)
 
-    return str(await build_once(f"go-{name}", build) / "example")
+    return str(await build_once(f"go-{name}", compile_in) / "example")
 
 
 def _fragment(
@@ -100,7 +100,7 @@ def _fragment(
         # A pipeline sets a holder name that is unique to its run.
         if heading == "Named holders":
             host.variables["OARLOCK_AS"] = f"run {host.number}"
-        return [await _build(host.lab.row.name, _program(code))]
+        return [await build(host.lab.row.name, _program(code))]
 
     return command
 
@@ -109,7 +109,7 @@ async def _build_first_example(name: str, work: str) -> str:
     """Builds the first example. Its work cannot be canceled, because the example passes it no context."""
     code = replace(block(f"{README}#The first lock", "package main"), FIRST_PLACEHOLDER, f"return {work}")
     # Only the placeholder used this package.
-    return await _build(name, replace(code, '"fmt"', ""))
+    return await build(name, replace(code, '"fmt"', ""))
 
 
 async def _first_command(_host: Host) -> list[str]:
@@ -127,13 +127,13 @@ async def _sql_command(host: Host) -> list[str]:
     code = replace(block(f"{README}#SQL databases"), "postEntry(db, lock, 100)", work)
     program = _program("return updateLedger(ctx, client)", f'import _ "{DRIVER}"\n{code}')
     _libraries.connect_to_database(host)
-    return [await _build("sql", program)]
+    return [await build("sql", program)]
 
 
 async def _start_http_ledger(lab: Lab) -> None:
     listen = "return http.ListenAndServe(os.Args[1], nil)"
     code = replace(block(f"{README}#HTTP services"), "/var/lib/ledger/", "")
-    server = await _build("ledger", _program(code + listen, LEDGER))
+    server = await build("ledger", _program(code + listen, LEDGER))
     port = lab.reserve_port()
     await lab.serve(server, f"127.0.0.1:{port}", port=port, cwd=lab.directory)
     lab.values["ledger_url"] = f"http://127.0.0.1:{port}/ledger"
@@ -148,7 +148,7 @@ async def _http_writer_command(host: Host) -> list[str]:
 async def _service_command(host: Host) -> list[str]:
     placeholder = "\tselect {\n\tcase <-time.After(3 * time.Second):\n\t\treturn nil\n"
     placeholder += "\tcase <-ctx.Done():\n\t\treturn ctx.Err()\n\t}\n"
-    service = await _build("service", replace(read(SERVICE), placeholder, "return work(ctx, token)\n"))
+    service = await build("service", replace(read(SERVICE), placeholder, "return work(ctx, token)\n"))
     address = f"127.0.0.1:{host.port(8080)}"
     return _libraries.service_with_client(f"http://{address}/?report=sales", service, "-listen", address)
 

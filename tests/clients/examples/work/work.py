@@ -55,9 +55,14 @@ def run(token: int) -> None:
         step(token)
 
 
+async def step_async(token: int) -> None:
+    """Does one step in a coroutine, which can be cancelled."""
+    _record("step", token)
+    await asyncio.sleep(STEP_S)
+    _follow_order(token)
+
+
 async def run_async(token: int) -> None:
-    """Does all of the work in one coroutine, which can be cancelled."""
+    """Does all of the work in one coroutine."""
     while not _is_done:
-        _record("step", token)
-        await asyncio.sleep(STEP_S)
-        _follow_order(token)
+        await step_async(token)
