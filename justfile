@@ -20,10 +20,11 @@ fix:
     cargo fmt --all
     cargo clippy --fix --allow-dirty --allow-staged --workspace --all-targets --locked
 
-# Regenerate the API's example responses, the OpenAPI document, and the CLI and settings references.
+# Regenerate the API's example responses, the OpenAPI document, and the generated pages of the manual.
 references:
-    OARLOCK_WRITE_DOCS=1 cargo test --workspace --locked --test it api_examples -- --include-ignored
+    OARLOCK_WRITE_DOCS=1 cargo test --workspace --locked --test it -- --include-ignored api_examples limits_reference
     OARLOCK_WRITE_DOCS=1 OARLOCK_WRITE_OPENAPI=1 cargo test --workspace --locked --lib -- reference committed_openapi
+    docs/site/endpoints
 
 # Needs mdbook.
 # Build the manual as a website with search, in target/site.

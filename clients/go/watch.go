@@ -22,8 +22,8 @@ const reopenDelayMax = 200 * time.Millisecond
 // processWatches is the number of open watchers in this process.
 var processWatches atomic.Int64
 
-// EventType is the kind of an Event. docs/api/watch.md lists all types, and later releases may add
-// more, so ignore unknown ones.
+// EventType is the kind of an Event. docs/api/endpoints.md lists all types, and later releases may
+// add more, so ignore unknown ones.
 type EventType string
 
 // The common event types.

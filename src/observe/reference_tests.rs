@@ -59,7 +59,7 @@ const NOTES: &[(&str, &str)] = &[
         "See [Monitor backups](../operations/backup.md#monitor-backups).",
     ),
     ("oarlock_link_up", "The labels are node IDs. Each direction has its own series."),
-    ("oarlock_stoppage", "See [Alarms](../api/cluster.md#alarms)."),
+    ("oarlock_stoppage", "See [Alarms](../api/endpoints.md#list-the-alarms-that-block-grants)."),
     ("oarlock_limit_used", "[Limits](limits.md) lists the values of the label."),
     (
         "oarlock_limit_max",

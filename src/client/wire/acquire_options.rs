@@ -66,8 +66,8 @@ pub struct Terms {
     /// without a delay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now: Option<bool>,
-    /// With `inside`: the name comes from the environment. The request joins only a lock that the
-    /// holder keeps or that a lease in `enclosing` holds, and competes for any other lock.
+    /// With `inside`: joins only a lock that the holder keeps or that a lease in `enclosing` holds,
+    /// and competes for any other lock, as `oarlock run` does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inherited: Option<bool>,
     /// With `inherited`: the lease IDs of the commands that enclose this one; at most 256.

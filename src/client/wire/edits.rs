@@ -20,7 +20,7 @@ pub struct EditLeaseRequest {
     pub reason: Option<String>,
 }
 
-/// Body of `POST /v1/freezes/edit`, with `for_ms`, `reason` or both. The response is the [`Freeze`](super::Freeze).
+/// Body of `POST /v1/freezes/edit`, with `for_ms`, `reason` or both. The response is the freeze.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

@@ -1,6 +1,7 @@
-//! Runs the examples in `docs/api` as a reader would paste them: each page in one shell, and all
-//! pages in reading order. Every response must have the documented status, fields and texts. A JSON
-//! object with the key `…` is an excerpt, and only its other fields are compared.
+//! Runs the examples of the walkthrough and of the operations' descriptions as a reader would paste
+//! them: each file in one shell, and all files in reading order. Every response must have the
+//! documented status, fields and texts. A JSON object with the key `…` is an excerpt, and only its
+//! other fields are compared.
 //!
 //! With `OARLOCK_WRITE_DOCS=1`, an outdated response body is replaced with the real one. The status
 //! and the hidden `jq` condition are never rewritten.
@@ -12,7 +13,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use self::examples::{Example, Response, examples};
+use self::examples::{Example, Response, TAGS, description_path, examples};
 use super::normalize::normalize;
 use crate::support::cluster::{Cluster, STABLE_LEADER};
 use crate::support::requires::{CURL, JQ, require};
@@ -21,12 +22,13 @@ use crate::support::requires::{CURL, JQ, require};
 #[path = "../../../src/protocols/http/tests/openapi/examples.rs"]
 mod examples;
 
-const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs");
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Makes `curl` append each response status to `$RECORD.status`, and keep the last body in
 /// `$RECORD.body`. `set -a` exports the examples' variables for the `jq` conditions.
 const PRELUDE: &str = r#"
 set -a
+NODE=http://127.0.0.1:7400
 curl() {
     command curl -S --max-time 30 --dump-header "$RECORD.head" "$@" | tee "$RECORD.body"
     head -n 1 "$RECORD.head" | cut -d ' ' -f 2 >>"$RECORD.status"
@@ -42,8 +44,9 @@ const OMITTED_FIELDS: &str = "…";
 
 fn pages() -> Vec<(PathBuf, String)> {
     let read = |path: &Path| fs::read_to_string(path).expect("read a page");
-    let index = read(&Path::new(DOCS).join("README.md"));
-    let paths = examples::pages(&index).into_iter().map(|page| Path::new(DOCS).join(page));
+    let descriptions = TAGS.iter().copied().map(description_path);
+    let paths = std::iter::once("docs/api/README.md".to_owned()).chain(descriptions);
+    let paths = paths.map(|path| Path::new(ROOT).join(path));
     paths.map(|path| (path.clone(), read(&path))).collect()
 }
 
@@ -133,7 +136,7 @@ fn check_page(path: &Path, page: &str, records: &Path) -> String {
 #[ignore = "needs curl and jq"]
 fn api_examples_return_documented_responses() {
     require(&[CURL, JQ]);
-    // The page about access tokens has a second cluster, because it turns on authentication.
+    // The examples of access control have a second cluster, because they turn on authentication.
     let clusters = [Cluster::with(STABLE_LEADER), Cluster::with(STABLE_LEADER)];
     let leader = |cluster: &Cluster| cluster.api(cluster.leader(None)).to_owned();
     let (first, second) = (leader(&clusters[0]), leader(&clusters[1]));
@@ -178,14 +181,15 @@ fn responses_are_compared_by_fields_and_words() {
 
 #[test]
 fn every_operation_has_an_example() {
-    let document = fs::read_to_string(format!("{DOCS}/api/openapi.json")).expect("read OpenAPI");
+    let document =
+        fs::read_to_string(format!("{ROOT}/docs/api/openapi.json")).expect("read OpenAPI");
     let document: Value = serde_json::from_str(&document).expect("the JSON parses");
     let all: String = pages().into_iter().map(|(_, text)| text).collect();
     let examples = examples(&all);
     for (path, methods) in document["paths"].as_object().expect("`paths` is an object") {
         for method in methods.as_object().expect("the value is an object").keys() {
             let has_example = examples.iter().any(|example| example.calls(method, path));
-            assert!(has_example, "no page has an example of {method} {path}");
+            assert!(has_example, "no description has an example of {method} {path}");
         }
     }
 }

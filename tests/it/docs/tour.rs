@@ -50,7 +50,7 @@ fn examples_match_real_output_in_reading_order() {
     for (section, commands_min) in [("Start here", 18), ("Guides", 12), ("Integrations", 0)] {
         type_pages(&cluster, &pages_in_section(section), commands_min);
     }
-    type_pages(&cluster, &["docs/reference/ways-to-hold.md".to_owned()], 3);
+    type_pages(&cluster, &["docs/reference/locks.md".to_owned()], 3);
 
     let reference = ["run", "named-holders", "freezes", "lock-metrics"];
     type_pages(&cluster, &reference.map(|page| format!("docs/reference/{page}.md")), 18);

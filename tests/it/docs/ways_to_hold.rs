@@ -1,16 +1,15 @@
-//! Checks the table in docs/reference/ways-to-hold.md against the real binary.
+//! Checks the table "Ways to hold a lock" in docs/reference/locks.md against the real binary.
 //!
 //! Each check takes its commands from the column "Use". It is selected by the other two columns, so
 //! a new row, or a new claim about who is excluded, fails until it has a check.
 
-use std::fs;
-use std::path::Path;
 use std::process::Child;
 
 use serde_json::Value;
 
 use crate::cli::named_holders::{Shell, UNTIL_GO, assert_contains, wait_expecting};
 use crate::support::cluster::{Cluster, eventually};
+use crate::support::markdown;
 
 /// The exit code of `oarlock run` if the lock is held.
 const RUN_REJECTED: i32 = 75;
@@ -125,11 +124,10 @@ fn string_field(shell: &Shell, command: &str, field: &str) -> String {
 
 /// Returns the cells of each row of the table.
 fn documented_rows() -> Vec<[String; 3]> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/ways-to-hold.md");
-    let page = fs::read_to_string(path).expect("read the page");
+    let section = markdown::section("docs/reference/locks.md", "Ways to hold a lock");
 
     let mut rows = Vec::new();
-    let table = page.lines().filter(|line| line.starts_with('|'));
+    let table = section.lines().filter(|line| line.starts_with('|'));
     // The first two lines are the header.
     for line in table.skip(2) {
         let cells: Vec<String> =

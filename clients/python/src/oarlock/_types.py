@@ -106,8 +106,8 @@ class Leader:
 class Event:
     """An event of a watch. Fields that its kind does not have are `None`."""
 
-    #: `granted`, `queued`, `released`, `expired`, `forced` and so on; see docs/api/watch.md. `gap`
-    #: means that events were missed, so that the state of the locks must be read again.
+    #: `granted`, `queued`, `released`, `expired`, `forced` and so on; see docs/api/endpoints.md.
+    #: `gap` means that events were missed, so that the state of the locks must be read again.
     kind: str
     lock: str | None = None
     #: The position in the cluster's history. A later watch can start at `revision + 1`.

@@ -2,13 +2,17 @@
 //! `/openapi.json` serves.
 //!
 //! The document is built from the wire types, the table of operations, the error types, the state
-//! machine's limits and the manual's examples. Generating it in a test keeps the schema machinery
-//! out of the binary, and the comparison fails when the file is out of date.
+//! machine's limits, and the descriptions with their examples. Generating it in a test keeps the
+//! schema machinery out of the binary, and the comparison fails when the file is out of date.
+//! `docs/site/endpoints` renders the document as a page of the manual.
 
+mod descriptions;
+mod error_reference;
 mod example_values;
 #[expect(dead_code, reason = "only the test that runs the examples needs their conditions")]
 mod examples;
 mod operations;
+mod parameters;
 mod schemas;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::limits;
 use serde_json::{Map, Value, json};
 
+use self::examples::TAGS;
 use self::operations::{Body, Executor, OPERATIONS, Operation};
 use super::{Node, all_operations};
 use crate::http::handlers::overview::SKIP_MAX;
@@ -26,10 +31,11 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/openapi.
 
 fn document() -> Value {
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
-    let manual = example_values::read_manual();
+    let text: String = TAGS.iter().copied().map(descriptions::read).collect();
+    let tags: Vec<Value> = TAGS.iter().copied().map(descriptions::tag).collect();
     for op in OPERATIONS {
         let mut operation = operation(op);
-        example_values::add_examples(&mut operation, op.method, op.path, &manual);
+        example_values::add_examples(&mut operation, op.method, op.path, &text);
         paths.entry(op.path).or_default().insert(op.method.to_owned(), operation);
     }
     json!({
@@ -38,10 +44,12 @@ fn document() -> Value {
             "title": "oarlock",
             "version": env!("CARGO_PKG_VERSION"),
             "summary": "Locks with leases, queues and fencing tokens, replicated by Raft",
+            "description": "Relative links refer to the directory `docs/api` of the manual.",
             "license": { "name": "MIT OR Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
         "security": [{}, { "token": [] }],
+        "tags": tags,
         "paths": paths,
         "components": {
             "schemas": schemas::schemas(),
@@ -59,6 +67,7 @@ fn operation(op: &Operation) -> Value {
         "operationId": op.id,
         "tags": [op.group],
         "summary": summary(op),
+        "description": descriptions::operation(op.group, op.method, op.path),
         "responses": responses(op),
     });
     let parameters = parameters(op);
@@ -89,7 +98,12 @@ fn reference(schema: &str) -> Value {
 fn parameters(op: &Operation) -> Vec<Value> {
     let mut all = Vec::new();
     let mut add = |name: &str, location: &str, required: bool, schema: Value| {
-        all.push(json!({ "name": name, "in": location, "required": required, "schema": schema }));
+        let mut parameter =
+            json!({ "name": name, "in": location, "required": required, "schema": schema });
+        if location == "query" {
+            parameter["description"] = parameters::description(op.id, name).into();
+        }
+        all.push(parameter);
     };
     let typed = |kind: &str, mut schema: Value| {
         schema["type"] = kind.into();
@@ -214,7 +228,7 @@ fn responses(op: &Operation) -> Value {
         "schema": { "type": "integer" },
     });
     let cluster = json!({
-        "description": "The ID of the cluster. Send it in the same header, and other clusters reject the request.",
+        "description": "The ID of the cluster. Send it in the same header, and other clusters reject the request. `oarlock dev` sends none.",
         "schema": { "type": "string" },
     });
     let headers = json!({ "Oarlock-Leader": leader, "Oarlock-Cluster": cluster });
@@ -309,27 +323,6 @@ fn every_error_type_belongs_to_an_operation() {
     let unused: Vec<&str> =
         unused.filter(|kind| !used.contains(kind) && !everywhere.contains(kind)).collect();
     assert!(unused.is_empty(), "no operation has {unused:?}");
-}
-
-#[test]
-fn every_error_type_has_the_status_that_the_manual_lists() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/errors.md");
-    let page = std::fs::read_to_string(page).expect("the page is readable");
-
-    // A row begins like this: | `lock-held` | 409 |
-    let mut listed = BTreeSet::new();
-    for line in page.lines() {
-        let cells: Vec<&str> = line.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
-        if let ["", name, status, ..] = cells[..]
-            && let Ok(status) = status.parse::<u16>()
-        {
-            listed.insert((name, status));
-        }
-    }
-
-    let served: BTreeSet<_> = PROBLEMS.iter().map(|kind| (kind.name, kind.status)).collect();
-    let differences: Vec<_> = listed.symmetric_difference(&served).collect();
-    assert!(differences.is_empty(), "only in errors.md or only in the code: {differences:?}");
 }
 
 #[test]

@@ -1,25 +1,14 @@
-//! Adds the examples of the manual to the operations of the `OpenAPI` document.
-
-use std::fs;
+//! Turns the examples of the descriptions into example values of the `OpenAPI` document.
 
 use serde_json::{Value, json};
 
-use super::examples::{Example, examples, pages};
+use super::examples::{Example, examples};
 
-const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
-
-/// Returns the text of all pages of the API reference.
-pub(super) fn read_manual() -> String {
-    let read = |page: &str| fs::read_to_string(format!("{DOCS}/{page}")).expect("read a page");
-    pages(&read("README.md")).into_iter().map(read).collect()
-}
-
-/// Gives an operation the manual's first request body, and its first response for each
-/// status.
-pub(super) fn add_examples(operation: &mut Value, method: &str, path: &str, manual: &str) {
-    for example in examples(manual).iter().filter(|example| example.calls(method, path)) {
+/// Gives an operation the first request body in `text`, and the first response for each status.
+pub(super) fn add_examples(operation: &mut Value, method: &str, path: &str, text: &str) {
+    for example in examples(text).iter().filter(|example| example.calls(method, path)) {
         let Some(response) = &example.response else { continue };
-        let body = &manual[response.body.clone()];
+        let body = &text[response.body.clone()];
         // These responses have other schemas than that of the operation.
         if example.script.contains("dry_run") || body.contains('…') {
             continue;

@@ -1,7 +1,7 @@
-//! Parses the examples in the pages of `docs/api`.
+//! Parses the examples in `descriptions` and in the walkthrough.
 //!
-//! The pages are the single source of these examples. `tests/it/docs/api_docs.rs` runs them against
-//! a cluster, and the `OpenAPI` document includes them.
+//! These files are the single source of the examples. `tests/it/docs/api_docs.rs` runs them against
+//! a cluster, and the `OpenAPI` document includes those of the descriptions.
 //!
 //! An example is an `sh` block. It can be followed by the response to its last request, and by a
 //! `jq` condition in an HTML comment, which readers do not see:
@@ -22,6 +22,17 @@
 
 use std::ops::Range;
 
+/// The tags of the operations, in reading order. Their examples run in this order.
+pub(crate) const TAGS: &[&str] = &[
+    "locks", "leases", "sessions", "values", "holders", "freezes", "watch", "history", "fence",
+    "members", "cluster", "tokens",
+];
+
+/// Returns the file that describes the operations of a tag, relative to the repository.
+pub(crate) fn description_path(tag: &str) -> String {
+    format!("src/protocols/http/tests/openapi/descriptions/{tag}.md.in")
+}
+
 pub(crate) struct Example<'a> {
     pub(crate) script: &'a str,
     pub(crate) response: Option<Response<'a>>,
@@ -33,13 +44,6 @@ pub(crate) struct Response<'a> {
     /// The position of the body in the page.
     pub(crate) body: Range<usize>,
     pub(crate) check: Option<&'a str>,
-}
-
-/// Returns the paths of the API's pages in reading order, given the text of `docs/README.md`. The
-/// paths are relative to `docs`.
-pub(crate) fn pages(index: &str) -> Vec<&str> {
-    let targets = index.split("](").filter_map(|rest| rest.split(')').next());
-    targets.filter(|target| target.starts_with("api/")).collect()
 }
 
 pub(crate) fn examples(page: &str) -> Vec<Example<'_>> {

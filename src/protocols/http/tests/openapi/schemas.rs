@@ -91,7 +91,12 @@ fn add_holders(all: &mut Map<String, Value>, holder: &Value) {
             json!({ "description": "The name of the holder.", "type": "string" });
     }
     for request in ["AcquireRequest", "AcquireManyRequest", "HandOverRequest"] {
-        bound(all, request, "ttl_ms", json!({ "maximum": limits::HOLDER_TTL_MS_MAX }));
+        let ttl = "The TTL, or `null` for no expiry; required without `session_id` or `as`. \
+                   It may exceed 24 hours only for a named holder.";
+        let keywords = json!({ "maximum": limits::HOLDER_TTL_MS_MAX, "description": ttl });
+        bound(all, request, "ttl_ms", keywords);
+        let owner = "Human-readable owner; required without `session_id` or `as`.";
+        bound(all, request, "owner", json!({ "description": owner }));
         let ttl = json!({ "ttl_ms": { "maximum": limits::TTL_MS_MAX } });
         all[request]["anyOf"] = json!([
             { "required": ["owner", "ttl_ms"], "properties": ttl },
@@ -146,6 +151,7 @@ fn add_responses(responses: &mut SchemaGenerator) {
     responses.subschema_for::<wire::Staleness>();
     responses.subschema_for::<wire::FailureResponse>();
     responses.subschema_for::<wire::KeptReleased>();
+    responses.subschema_for::<wire::KeptOnLoss>();
 }
 
 /// Adds schema keywords to one property. Panics if the property does not exist.
