@@ -549,7 +549,8 @@ impl Machine {
         ensure(history.has_counted_bytes(), "history byte count is wrong")?;
         ensure(grants <= self.limits().history_max.max(1), "history exceeds its limit")?;
         let is_consistent = history.archive.is_consistent(self.rules(), self.limits());
-        ensure(is_consistent, "history archive is inconsistent")
+        ensure(is_consistent, "history archive is inconsistent")?;
+        ensure(self.ended_waits().is_consistent(self.limits()), "ended waits are inconsistent")
     }
 
     /// Checks a log of tombstones, which record how leases and sessions ended (invariant 9).

@@ -149,8 +149,8 @@
 //!   payload overwrites a grant and bypasses the queue, and a write may shorten the TTL.
 //! - **System records** belong to the cluster rather than to a lock. They are modified only by
 //!   compare-and-set, and appear in no listing, watch or history.
-//! - **History.** Ended grants are kept in a bounded ring and a per-lock archive. No rule reads
-//!   them.
+//! - **History.** Ended grants are kept in a bounded ring and a per-lock archive. Waits that end
+//!   without a grant are kept apart from them, with what was in their way. No decision reads either.
 //!
 //! # Invariants
 //!
@@ -225,5 +225,6 @@ mod types;
 pub use crate::rules::named;
 pub use crate::state::{history, system_records};
 pub use crate::types::{
-    acquire_options, command, event, feature_level, ids, limits, outcome, time, txn_effect,
+    acquire_options, command, event, feature_level, ids, limits, outcome, past_wait, time,
+    txn_effect,
 };

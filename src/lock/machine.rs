@@ -39,7 +39,7 @@ use crate::must_exist::MustExist;
 use crate::state::deadlines::{DeadlineKind, Deadlines};
 use crate::state::dedup::DedupTable;
 use crate::state::dirty_rows::DirtyRows;
-use crate::state::history::EndedGrants;
+use crate::state::history::{EndedGrants, EndedWaits};
 use crate::state::lease::{Lease, LeaseState, earlier};
 use crate::state::named_holder_table::NamedHolder;
 use crate::state::quota_usage::Accounts;
@@ -75,6 +75,7 @@ pub struct Machine {
     deadlines: Deadlines,
     dedup: DedupTable,
     history: EndedGrants,
+    ended_waits: EndedWaits,
     records: SystemRecords,
     accounts: Accounts,
     value_count: usize,

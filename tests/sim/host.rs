@@ -183,6 +183,8 @@ impl Host for SimHost {
             archived_bytes_max: 4_000,
             detailed_locks_max: 3,
             archived_per_lock_max: 4,
+            waits_bytes_max: 4_000,
+            waits_per_lock_max: 3,
             ..Limits::default()
         });
         *lock(&self.flusher) = Some(flusher);

@@ -48,6 +48,10 @@ pub(crate) enum Style {
 }
 
 impl Screen {
+    /// The layout of a table in a pipe, which is wide enough for every cell.
+    pub(crate) const PIPE: Self =
+        Self { width: 1 << 16, height: HEIGHT, has_colours: false, can_redraw: false };
+
     /// Returns the terminal that stdout is connected to, if any.
     pub(crate) fn of_stdout() -> Option<Self> {
         if !stdout().is_terminal() {

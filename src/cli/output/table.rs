@@ -10,6 +10,8 @@ const READABLE: usize = 12;
 const NARROW: usize = 8;
 /// Extra width that a name column keeps over a text column, because users copy names into commands.
 const NAME_LEAD: usize = 12;
+/// A note below a row is truncated after this many lines.
+const NOTE_LINES_MAX: usize = 6;
 
 /// The way in which a column shrinks on a narrow screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +59,12 @@ impl<const N: usize> Table<N> {
 
     /// Renders the header and the rows. A table without rows renders as an empty string.
     pub(crate) fn draw(&self, screen: &Screen) -> String {
+        self.draw_with_notes(screen, &[])
+    }
+
+    /// Like [`Self::draw`]. Each row is followed by the note with its index, which may use the whole
+    /// width of the screen.
+    pub(crate) fn draw_with_notes(&self, screen: &Screen, notes: &[Option<&str>]) -> String {
         if self.rows.is_empty() {
             return String::new();
         }
@@ -64,8 +72,12 @@ impl<const N: usize> Table<N> {
         let widths = self.widths(screen.width);
         let header = self.headers.map(|(title, _)| (Style::Faint, title.to_owned()));
         let mut text = self.draw_row(&header, &widths, screen);
-        for row in &self.rows {
+        for (index, row) in self.rows.iter().enumerate() {
             text.push_str(&self.draw_row(row, &widths, screen));
+            if let Some(Some(note)) = notes.get(index) {
+                text.push_str(GAP);
+                text.push_str(&screen.paragraph(Style::Warning, note, NOTE_LINES_MAX));
+            }
         }
         text
     }

@@ -1,6 +1,9 @@
 //! Requests for the grant history, and for fencing checks.
 
+use std::time::SystemTime;
+
 use hyper::Method;
+use oarlock_core::time::ms;
 use percent_encoding::utf8_percent_encode;
 
 use crate::client::Client;
@@ -35,10 +38,17 @@ impl Client {
     /// Returns the recent grants of one lock, or of all locks under `name` if it ends in a slash.
     /// `/` selects all locks.
     pub async fn recent_grants(&self, name: &str) -> Result<RecentGrants, ClientError> {
-        let selector = if name.ends_with('/') { "prefix" } else { "lock" };
-        // No lock name starts with a slash, so the prefix of all locks is the empty one.
-        let name = if name == "/" { "" } else { name };
-        self.get(&format!("/v1/history?{selector}={}", utf8_percent_encode(name, QUERY))).await
+        self.get(&recent_path(name)).await
+    }
+
+    /// Like [`Self::recent_grants`], without the grants, freezes and waits that ended before `since`.
+    pub async fn recent_grants_since(
+        &self,
+        name: &str,
+        since: SystemTime,
+    ) -> Result<RecentGrants, ClientError> {
+        let since_ms = since.duration_since(SystemTime::UNIX_EPOCH).map_or(0, ms);
+        self.get(&format!("{}&since_ms={since_ms}", recent_path(name))).await
     }
 
     /// The grant with a token, held or ended.
@@ -51,4 +61,11 @@ impl Client {
         let body = encode(&FenceRequest { name: name.to_owned(), token })?;
         self.send(Method::POST, "/v1/fence", body, RetryPolicy::Hedged).await
     }
+}
+
+fn recent_path(name: &str) -> String {
+    let selector = if name.ends_with('/') { "prefix" } else { "lock" };
+    // No lock name starts with a slash, so the prefix of all locks is the empty one.
+    let name = if name == "/" { "" } else { name };
+    format!("/v1/history?{selector}={}", utf8_percent_encode(name, QUERY))
 }

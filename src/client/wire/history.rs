@@ -1,4 +1,4 @@
-//! The grant history of locks.
+//! The history of locks: their grants, and the waits that ended without one.
 
 use std::collections::BTreeMap;
 
@@ -80,6 +80,78 @@ fn read_metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Metadata,
     Ok(MetadataWithResult::deserialize(deserializer)?.metadata)
 }
 
+/// A wait that ended without a grant: who gave up, after how long, and what was in the way. A request
+/// for multiple locks has one entry for each. A request that is rejected without waiting has none.
+///
+/// The cluster retains 32 waits for each lock, and 8 MiB in total, apart from its grants. It keeps
+/// the latest waits of a lock, and prefers long ones among the others.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PastWait {
+    /// The name of the lock.
+    pub lock: String,
+    /// Human-readable owner.
+    pub owner: String,
+    /// Key-value strings that other clients can see. `oarlock.build` is the request's build number.
+    #[serde(default)]
+    pub metadata: Metadata,
+    /// Wall-clock time of the first request, for display only; RFC 3339.
+    pub since: String,
+    /// Wall-clock time of the end; RFC 3339.
+    pub until: String,
+    /// Time in the queue, without the pauses between requests.
+    pub waited_ms: u64,
+    /// The number of requests. One that queues within a minute of the last, with the same owner and
+    /// metadata and behind the same owners, continues its entry.
+    pub requests: u64,
+    /// The cause of the end: `wait-timeout`, `released` if the client cancelled, `abandoned` if it
+    /// disconnected, `superseded`, `forced`, `session-closed`, `session-expired`, or `expired` if
+    /// its named holder or the grant that it wanted to join expired.
+    pub how: String,
+    /// The reason for a removal by an operator or by a newer build.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Whether the request was for further locks.
+    #[serde(default)]
+    pub multi_lock: bool,
+    /// What was in the way at the end of the wait. If this lock was available, it lists what blocked
+    /// another lock of the request, provided that the caller may inspect that lock.
+    #[serde(default)]
+    pub blocked_by: Vec<Blocker>,
+    /// The number of earlier requests for this lock that gave up too, and whose entries were evicted.
+    #[serde(default)]
+    pub omitted: u64,
+}
+
+/// One thing that was in the way of a waiter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Blocker {
+    /// `holder` for the oldest holder, `freeze` for the widest freeze, `lock-delay` or `min-hold`
+    /// after the last grant, or else `waiter` for the first in the queue.
+    pub kind: String,
+    /// The lock at which it was in the way.
+    pub lock: String,
+    /// For a freeze, the name or prefix that was frozen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub frozen: Option<String>,
+    /// The owner of the grant, the freeze or the waiter. Absent if the grant before a lock-delay or
+    /// minimum hold time is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// The metadata of that owner's request, such as its `reason`.
+    #[serde(default)]
+    pub metadata: Metadata,
+    /// The fencing token of the grant or the freeze.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<u64>,
+    /// The number of further holders.
+    #[serde(default)]
+    pub others: u64,
+}
+
 /// Response of `GET /v1/history/{name}`: one page of the current and past grants of a lock, the
 /// latest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,15 +162,19 @@ pub struct History {
     pub lock: String,
     /// The latest first.
     pub grants: Vec<PastGrant>,
+    /// The waits that ended without a grant, the latest end first. Only the first page has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits: Vec<PastWait>,
     /// Pass as `?before=` for the next page; `None` on the last.
     pub next: Option<u64>,
     /// Describes the retention limits of the history.
     pub note: String,
 }
 
-/// The most recent grants.
+/// The most recent grants, freezes and waits.
 ///
-/// Response of `GET /v1/history` with a `prefix` or a `lock`.
+/// Response of `GET /v1/history` with a `prefix` or a `lock`. With `since_ms`, a time in
+/// milliseconds since 1970, it omits what ended earlier.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -110,6 +186,12 @@ pub struct RecentGrants {
     /// The requested locks that were exempt from these freezes, by the freeze's token.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub except: BTreeMap<String, Vec<String>>,
+    /// The waits that ended without a grant, the latest end first. `after` does not apply to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits: Vec<PastWait>,
+    /// Whether short or old waits were omitted because the response is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub more_waits: bool,
     /// The list is complete for grants that ended after this time (RFC 3339); older ones may have
     /// been evicted. `None` if nothing ended.
     pub complete_from: Option<String>,

@@ -55,7 +55,7 @@ pub use failures::{
 };
 pub use freezes::{Freeze, FreezeRequest, Freezes, Frozen, LiftRequest, Lifted, Running};
 pub use hand_over::HandOverRequest;
-pub use history::{History, PastGrant, RecentGrants};
+pub use history::{Blocker, History, PastGrant, PastWait, RecentGrants};
 pub use holders::{
     BACKGROUND_KEY, HOLDER_KEY, HolderLease, HolderPlace, HolderReleased, NamedHolder, Queued,
     ReleaseHolderRequest, ReleasedLock, RenewHolderRequest, TtlScope, who,

@@ -13,7 +13,7 @@ use crate::format::fields::read;
 use crate::format::fingerprint::Fingerprint;
 use crate::types::acquire_options::AcquireOptions;
 use crate::types::feature_level::{
-    LEVEL_OF_FROZEN_SUBTREES, LEVEL_OF_KEEP_ON_LOSS, LEVEL_OF_TAGGED_OPTIONS,
+    LEVEL_OF_FROZEN_SUBTREES, LEVEL_OF_KEEP_ON_LOSS, LEVEL_OF_PAST_WAITS, LEVEL_OF_TAGGED_OPTIONS,
 };
 use crate::types::ids::Pipeline;
 
@@ -24,6 +24,7 @@ pub(super) enum TaggedOption {
     Pipeline(Pipeline),
     CoversBelow,
     KeepsOnLoss,
+    EarlierWaitMs(u64),
 }
 
 impl TaggedOption {
@@ -34,6 +35,7 @@ impl TaggedOption {
             pipeline,
             covers_below,
             keeps_on_loss,
+            earlier_wait_ms,
             max_hold: _,
             min_hold: _,
             build: _,
@@ -47,6 +49,7 @@ impl TaggedOption {
         tagged.extend(pipeline.clone().map(Self::Pipeline));
         tagged.extend(covers_below.then_some(Self::CoversBelow));
         tagged.extend(keeps_on_loss.then_some(Self::KeepsOnLoss));
+        tagged.extend((*earlier_wait_ms > 0).then_some(Self::EarlierWaitMs(*earlier_wait_ms)));
         tagged
     }
 
@@ -56,6 +59,7 @@ impl TaggedOption {
             Self::Pipeline(_) => LEVEL_OF_TAGGED_OPTIONS,
             Self::CoversBelow => LEVEL_OF_FROZEN_SUBTREES,
             Self::KeepsOnLoss => LEVEL_OF_KEEP_ON_LOSS,
+            Self::EarlierWaitMs(_) => LEVEL_OF_PAST_WAITS,
         }
     }
 
@@ -68,6 +72,8 @@ impl TaggedOption {
             }
             Self::CoversBelow => hasher.bytes(&[1]),
             Self::KeepsOnLoss => hasher.bytes(&[2]),
+            // A request with this option is invalid, whatever its value.
+            Self::EarlierWaitMs(_) => hasher.bytes(&[3]),
         }
     }
 
@@ -76,6 +82,7 @@ impl TaggedOption {
             Self::Pipeline(pipeline) => options.pipeline = Some(pipeline.clone()),
             Self::CoversBelow => options.covers_below = true,
             Self::KeepsOnLoss => options.keeps_on_loss = true,
+            Self::EarlierWaitMs(ms) => options.earlier_wait_ms = *ms,
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::machine::Machine;
 use crate::must_exist::MustExist;
 use crate::state::deadlines::Deadlines;
 use crate::state::dedup::DedupTable;
-use crate::state::history::EndedGrants;
+use crate::state::history::{EndedGrants, EndedWaits};
 use crate::state::lease::Lease;
 use crate::state::lock_table::LockTable;
 use crate::state::named_holder_table::{NamedHolder, NamedHolders};
@@ -58,6 +58,10 @@ impl Machine {
 
     pub(crate) fn history(&self) -> &EndedGrants {
         &self.history
+    }
+
+    pub(crate) fn ended_waits(&self) -> &EndedWaits {
+        &self.ended_waits
     }
 
     pub(crate) fn records(&self) -> &SystemRecords {

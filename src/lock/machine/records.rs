@@ -7,6 +7,7 @@ use crate::state::tombstone::Tombstone;
 use crate::types::command::RecordPrecondition;
 use crate::types::ids::{RecordKey, RecordValue};
 use crate::types::outcome::CommandResult;
+use crate::types::past_wait::PastWait;
 
 impl Machine {
     /// Stores a tombstone, which lets a retry find the result of its request (P7).
@@ -20,6 +21,11 @@ impl Machine {
     pub(crate) fn store_past_grant(&mut self, grant: PastGrant) {
         let rules = self.rules();
         self.history.record(grant, self.token_last, rules, &self.limits, &mut self.dirty);
+    }
+
+    /// Adds a wait that ended without a grant to the history.
+    pub(crate) fn store_past_wait(&mut self, wait: PastWait) {
+        self.ended_waits.record(wait, &self.limits, &mut self.dirty);
     }
 
     /// Writes or deletes a system record if the precondition holds.

@@ -8,7 +8,7 @@ use crate::machine::Machine;
 use crate::must_exist::MustExist;
 use crate::state::dedup::TombstoneLog;
 use crate::state::dirty_rows::DirtyRows;
-use crate::state::history::EndedGrants;
+use crate::state::history::{EndedGrants, EndedWaits};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::{Meta, RowKey};
 use crate::state::system_records::SystemRecords;
@@ -115,8 +115,9 @@ impl Machine {
         self.index_lease(lease_id, lease).is_some()
     }
 
-    pub(crate) fn load_history(&mut self, history: EndedGrants) {
+    pub(crate) fn load_history(&mut self, history: EndedGrants, ended_waits: EndedWaits) {
         self.history = history;
+        self.ended_waits = ended_waits;
     }
 
     pub(crate) fn load_records(&mut self, records: SystemRecords) {

@@ -13,7 +13,6 @@ use crate::state::history::{ArchiveCursor, HistoryPage, PastGrant};
 use crate::state::lease::LeaseState;
 use crate::types::command::Mode;
 use crate::types::ids::{LeaseId, LockName, Token};
-use crate::types::outcome::EndReason;
 
 /// The cursor of an incremental search for the grants of one lock.
 #[derive(Debug)]
@@ -143,7 +142,7 @@ impl Machine {
         let part = self.history().part(None, searched_max, |_| true);
         let mut grants = part.grants().take(searched_max).filter(|grant| grant.name == *name);
         let last = grants.next()?;
-        if was_lost(last) {
+        if last.was_lost() {
             return Some(last);
         }
         if last.mode == Mode::Exclusive {
@@ -151,7 +150,7 @@ impl Machine {
         }
 
         // Holders that share a lock end in any order, so the loss may precede another's release.
-        grants.find(|grant| was_lost(grant))
+        grants.find(|grant| grant.was_lost())
     }
 
     /// Scans the next `at_most` ended grants, or four times as many locks, which are cheaper to
@@ -227,10 +226,4 @@ impl Machine {
         }
         ControlFlow::Break(found.cloned())
     }
-}
-
-/// Whether the grant expired or was force-released.
-fn was_lost(grant: &PastGrant) -> bool {
-    let Some(end) = &grant.end else { return false };
-    end.end_reason == EndReason::Forced || end.end_reason.is_holder_loss()
 }

@@ -18,6 +18,7 @@
 //! - [`history_search`] finds the grants of one lock, or the grant with a given token.
 //! - [`last_runs`] finds how the last grant of each lock has ended.
 //! - [`lock_summaries`] provides the data for the metrics of individual locks.
+//! - [`past_waits`] finds the waits that ended without a grant.
 //! - [`recent_grants`] provides the data for timelines.
 //!
 //! [`obstacles`] evaluates an acquire for a dry run, and [`utilization`] reports the usage of the
@@ -33,6 +34,7 @@ pub mod name_range;
 pub mod obstacles;
 pub mod overview;
 pub mod overview_order;
+pub mod past_waits;
 pub mod recent_grants;
 pub mod utilization;
 

@@ -111,8 +111,8 @@ impl Acquire {
         if !options.except.is_empty() || options.covers_below {
             return false;
         }
-        // A separate command sets this mark, when the work starts.
-        if options.keeps_on_loss {
+        // Later commands set these on the lease.
+        if options.keeps_on_loss || options.earlier_wait_ms > 0 {
             return false;
         }
 

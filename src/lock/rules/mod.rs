@@ -45,6 +45,7 @@ pub(crate) mod deadlock;
 pub(crate) mod decision;
 pub(crate) mod detach;
 pub(crate) mod edit;
+pub(crate) mod ended_waits;
 pub(crate) mod failure;
 pub(crate) mod freezes;
 pub(crate) mod grant_waiters;

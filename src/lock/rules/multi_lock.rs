@@ -21,7 +21,7 @@ use crate::must_exist::MustExist;
 use crate::state::lease::Membership;
 use crate::state::tables::LeaseEntry;
 use crate::types::ids::{LeaseId, LockName};
-use crate::types::outcome::{CommandResult, EndReason, Outcome, PerLock};
+use crate::types::outcome::{CommandResult, Outcome, PerLock};
 use crate::types::time::LeaseTime;
 
 impl Machine {
@@ -54,9 +54,7 @@ impl Machine {
         for &lease_id in spare {
             let Some(lease) = self.group_member(lease_id) else { continue };
             let lock_slot = lease.lock;
-            if let Some(ended) =
-                self.end_lease(lease_id, EndReason::Released, None, ctx).must_exist()
-            {
+            if let Some(ended) = self.end_spare_lease(lease_id, ctx).must_exist() {
                 affected.push((lock_slot, ended.name));
             }
         }

@@ -291,6 +291,28 @@ impl Machine {
         reason: Option<&Reason>,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
+        let is_spare = false;
+        self.end_lease_as(lease_id, end_reason, reason, is_spare, ctx)
+    }
+
+    /// Ends a lease that an any-of request does not need, because it gets its other locks.
+    pub(crate) fn end_spare_lease(
+        &mut self,
+        lease_id: LeaseId,
+        ctx: &mut ApplyContext,
+    ) -> Option<LeaseEnd> {
+        let is_spare = true;
+        self.end_lease_as(lease_id, EndReason::Released, None, is_spare, ctx)
+    }
+
+    fn end_lease_as(
+        &mut self,
+        lease_id: LeaseId,
+        end_reason: EndReason,
+        reason: Option<&Reason>,
+        is_spare: bool,
+        ctx: &mut ApplyContext,
+    ) -> Option<LeaseEnd> {
         let (lease, account) = self.remove_lease(lease_id)?;
         if let Some(holder_link) = lease.link() {
             self.record_holder_lease_end(holder_link, &lease, end_reason);
@@ -327,7 +349,7 @@ impl Machine {
 
         // A release while a command may still be running gets a remark that says so.
         let remark = self.remark_on_release(&lease, end_reason);
-        self.emit_end(&lease, &ended, reason.or(remark.as_ref()), ctx);
+        self.emit_end(&lease, &ended, reason.or(remark.as_ref()), is_spare, ctx);
         // The grant may have been the run of a scheduled job. Waiters that may only join it have
         // nothing left to join.
         if lease.held().is_some() {
@@ -427,14 +449,16 @@ impl Machine {
         None
     }
 
-    /// Emits the event for an ended grant or wait, and adds an ended grant to the history.
+    /// Emits the event for an ended grant or wait, and adds it to the history.
     fn emit_end(
         &mut self,
         lease: &LeaseEntry,
         ended: &LeaseEnd,
         reason: Option<&Reason>,
+        is_spare: bool,
         ctx: &mut ApplyContext,
     ) {
+        let mut waits = Box::default();
         if let Some(held) = lease.held() {
             let end = PastEnd {
                 end_reason: ended.end_reason,
@@ -455,6 +479,8 @@ impl Machine {
                     self.store_past_grant(entry);
                 }
             }
+        } else if !is_spare {
+            waits = self.record_wait(lease, ended, reason, ctx);
         }
 
         let event = EventKind::Ended {
@@ -463,6 +489,7 @@ impl Machine {
             metadata: lease.metadata.clone(),
             held_ms: lease.held_for_ms(self.now()),
             reason: reason.cloned(),
+            waits,
         };
         self.emit_for_lock(lease.lock, &ended.name, event, ctx);
     }

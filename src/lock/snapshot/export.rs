@@ -11,7 +11,7 @@ use crate::collections::slab::SlotId;
 use crate::machine::{Machine, PendingThaw};
 use crate::must_exist::MustExist;
 use crate::state::builds::LatestBuild;
-use crate::state::history::{ArchiveRow, PastGrant};
+use crate::state::history::{ArchiveRow, PastGrant, WaitsRow};
 use crate::state::lock_table::{BuildSequence, Lock, LockExtras};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::system_records::Record;
@@ -85,6 +85,8 @@ pub enum RowValue {
     Tick(Box<TickRun>),
     /// Of [`RowKey::EarlyTick`], which has no content.
     EarlyTick,
+    /// Of [`RowKey::Waits`].
+    Waits(WaitsRow),
 }
 
 /// The persisted fields of a lock that cannot be derived from its leases.
@@ -237,6 +239,7 @@ impl Machine {
                 |item| matches!(item, QuotaItem::Build(sequence) if sequence.pipeline.is_some()),
             )),
             Box::new(self.names_with(|lock| lock.extras().is_tick_early).map(RowKey::EarlyTick)),
+            Box::new(self.ended_waits().iter_from("").map(|(name, _)| RowKey::Waits(name.clone()))),
         ];
         groups.into_iter().flatten()
     }
@@ -302,6 +305,7 @@ impl Machine {
                 self.history().ring.chunk(*number).cloned().map(RowValue::History)
             }
             RowKey::Archive(name) => self.archive_row(self.history().archive.find(name)?),
+            RowKey::Waits(name) => self.ended_waits().row(name).cloned().map(RowValue::Waits),
             RowKey::Record(key) => {
                 Some(RowValue::Record(Box::new(self.cluster_record(key)?.clone())))
             }

@@ -15,7 +15,7 @@ use crate::snapshot::export::{
 };
 use crate::state::builds::LatestBuild;
 use crate::state::dedup::TombstoneLog;
-use crate::state::history::{ArchiveRow, EndedGrants, PastGrant};
+use crate::state::history::{ArchiveRow, EndedGrants, EndedWaits, PastGrant, WaitsRow};
 use crate::state::lock_table::BuildSequence;
 use crate::state::named_holder_table::HolderRow;
 use crate::state::quota_usage::QuotaItem;
@@ -64,6 +64,7 @@ struct RowsByKind {
     values: BTreeMap<LockName, Box<ValueInfo>>,
     history: BTreeMap<u64, Vec<PastGrant>>,
     archive: BTreeMap<LockName, ArchiveRow>,
+    waits: BTreeMap<LockName, WaitsRow>,
     record_revision: Option<Revision>,
     records: BTreeMap<RecordKey, Record>,
     accounts: BTreeMap<QuotaItem, AccountId>,
@@ -156,6 +157,7 @@ impl RowsByKind {
             }
             (RowKey::Tick(name), RowValue::Tick(row)) => self.ticks.insert(name, row).is_some(),
             (RowKey::EarlyTick(name), RowValue::EarlyTick) => !self.early_ticks.insert(name),
+            (RowKey::Waits(name), RowValue::Waits(row)) => self.waits.insert(name, row).is_some(),
             (key, _) => return Err(wrong_kind(&key)),
         };
         if is_duplicate { Err(invalid("duplicate row key")) } else { Ok(()) }
@@ -189,7 +191,7 @@ impl RowsByKind {
         }
         let history = EndedGrants::from_rows(self.history, self.archive)
             .map_err(|number| invalid(format!("the history is corrupt at chunk {number}")))?;
-        machine.load_history(history);
+        machine.load_history(history, EndedWaits::from_rows(self.waits));
         machine.import_records(self.records, self.record_revision.unwrap_or_default())?;
 
         // A lease needs its session or named holder, and `accounts` says to whose quota each lease,

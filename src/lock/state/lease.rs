@@ -388,6 +388,12 @@ impl Lease {
         Claim { lease_id, name: self.name.clone(), mode: self.mode, lock_delay: self.lock_delay }
     }
 
+    /// Returns how long the lease had waited by `until`, including the time before a duplicate.
+    pub(crate) fn queued_ms(&self, until: LeaseTime) -> u64 {
+        let earlier_ms = self.options().map_or(0, |options| options.earlier_wait_ms);
+        until.ms_since(self.acquired_at).saturating_add(earlier_ms)
+    }
+
     /// How long the lease has held its lock.
     pub(crate) fn held_for_ms(&self, now: LeaseTime) -> u64 {
         let LeaseState::Held(held) = &self.state else { return 0 };

@@ -7,7 +7,7 @@
 //! - [`session_table`] and [`named_holder_table`] group leases under a shared lifetime.
 //! - [`dedup`] maps request ids to what they created, and keeps a [`tombstone`] for each ended
 //!   lease and session.
-//! - [`history`] keeps ended grants for display. It and the tombstones are stored in a
+//! - [`history`] keeps ended grants and waits for display. The grants and the tombstones are stored in a
 //!   [`chunked_log`].
 //! - [`quota_usage`] records which account each object is charged to.
 //! - [`thaw_queue`] holds the work that remains after a prefix freeze is lifted.

@@ -74,6 +74,8 @@ pub enum RowKey {
     PipelineBuildAccount(Box<BuildSequence>),
     /// A lock whose last run took the tick of the period after its start.
     EarlyTick(LockName),
+    /// The waits for a lock that ended without a grant.
+    Waits(LockName),
 }
 
 impl RowKey {

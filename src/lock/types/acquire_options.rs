@@ -43,6 +43,9 @@ pub struct AcquireOptions {
     /// The lease is kept if it expires, as after a failure report. Since level 10, and set only by
     /// [`Operation::KeepOnLoss`](crate::command::Operation::KeepOnLoss).
     pub keeps_on_loss: bool,
+    /// The time that the lease had waited when a duplicate by name restarted its wait. Only the
+    /// history reads it. Since level 10, and never set in a request.
+    pub earlier_wait_ms: u64,
 }
 
 /// Exempts a request from one freeze or from all freezes.
@@ -111,6 +114,7 @@ impl AcquireOptions {
             bypass: None,
             is_any: false,
             keeps_on_loss: false,
+            earlier_wait_ms: 0,
             min_hold,
             max_hold,
             ..self.clone()

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::command::Message;
 use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Reason, Revision, SessionId, Token};
 use crate::types::outcome::{Grant, LeaseEnd};
+use crate::types::past_wait::PastWait;
 
 /// A state change that is reported to waiters and watchers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +67,10 @@ pub enum EventKind {
         held_ms: u64,
         /// The reason that the operator gave with a force release.
         reason: Option<Reason>,
+        /// If a request has left its queues without a grant, its wait for each lock. Only the first
+        /// event of that request has them.
+        #[serde(skip)]
+        waits: Box<[PastWait]>,
     },
     /// A session was opened.
     SessionOpened {

@@ -25,7 +25,8 @@
 ///   exited, and bounds the bytes of the history.
 /// - Level 9 archives the last runs of many more locks, and evicts them fairly by path segment.
 /// - Level 10 adds permissions and freezes that match whole segments, the database of a published
-///   message, and safer rules for ticks, permits, kept locks and the first fencing token.
+///   message, the history of waits, and safer rules for ticks, permits, kept locks and the first
+///   fencing token.
 ///
 /// Each added or changed rule has its own `LEVEL_OF_` constant, even if it shares the number with
 /// others. The state machine compares them only in `Rules`, which gives each rule a name.
@@ -241,3 +242,7 @@ pub const LEVEL_OF_CONFIRMED_REJECTIONS: u16 = 10;
 
 /// The first level at which the fencing tokens of a new cluster can start at the wall clock.
 pub const LEVEL_OF_TOKEN_FLOOR: u16 = 10;
+
+/// From this level on, the history has the waits that ended without a grant, and its wait times
+/// include the time before a duplicate by name.
+pub(crate) const LEVEL_OF_PAST_WAITS: u16 = 10;

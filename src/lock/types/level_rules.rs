@@ -257,6 +257,11 @@ impl Rules {
         self.level >= level::LEVEL_OF_CONFIRMED_REJECTIONS
     }
 
+    /// Whether the history records the waits that end without a grant.
+    pub(crate) fn records_waits(self) -> bool {
+        self.level >= level::LEVEL_OF_PAST_WAITS
+    }
+
     /// Returns the maximum number of operations in a transaction.
     pub(crate) fn txn_ops_max(self) -> usize {
         if self.level >= level::LEVEL_OF_LONG_TRANSACTIONS {

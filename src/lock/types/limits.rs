@@ -137,6 +137,13 @@ pub const DETAILED_LOCKS_MAX: usize = 1_024;
 pub const ARCHIVED_PER_LOCK_MAX: usize = 16;
 /// Bytes of the archived grants of one lock, since level 8. The last runs always stay.
 pub const ARCHIVED_BYTES_PER_LOCK_MAX: usize = 16 * 1024;
+/// Bytes of the waits that ended without a grant, since level 10. This suffices for about 12,000
+/// locks with one wait each.
+pub const WAITS_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Ended waits per lock. They are stored in one row.
+pub const WAITS_PER_LOCK_MAX: usize = 32;
+/// Bytes of the ended waits of one lock. This suffices for three waits of the largest size.
+pub const WAITS_BYTES_PER_LOCK_MAX: usize = 64 * 1024;
 /// Locks in one multi-lock request.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 64;
 /// The limit of one deadlock search, applied both to visited holders and waiters and to the leases
@@ -224,6 +231,8 @@ pub struct Limits {
     pub archived_bytes_max: usize,
     pub detailed_locks_max: usize,
     pub archived_per_lock_max: usize,
+    pub waits_bytes_max: usize,
+    pub waits_per_lock_max: usize,
     pub deadlock_search_max: usize,
     pub expiries_per_advance_max: usize,
     pub expiries_per_command_max: usize,
@@ -263,6 +272,8 @@ impl Default for Limits {
             archived_bytes_max: ARCHIVED_BYTES_MAX,
             detailed_locks_max: DETAILED_LOCKS_MAX,
             archived_per_lock_max: ARCHIVED_PER_LOCK_MAX,
+            waits_bytes_max: WAITS_BYTES_MAX,
+            waits_per_lock_max: WAITS_PER_LOCK_MAX,
             deadlock_search_max: DEADLOCK_SEARCH_MAX,
             expiries_per_advance_max: EXPIRIES_PER_ADVANCE_MAX,
             expiries_per_command_max: EXPIRIES_PER_COMMAND_MAX,
@@ -315,6 +326,8 @@ mod tests {
             archived_bytes_max: 44_040_192,
             detailed_locks_max: 1_024,
             archived_per_lock_max: 16,
+            waits_bytes_max: 8_388_608,
+            waits_per_lock_max: 32,
             deadlock_search_max: 10_000,
             expiries_per_advance_max: 64,
             expiries_per_command_max: 8,
@@ -338,7 +351,7 @@ mod tests {
         };
         assert_eq!((LEVEL, Limits::default()), (10, limits));
         assert_eq!((PIPELINE_BYTES_MAX, GRACE_MS_AFTER_CLOSE_MAX), (256, 3_000));
-        assert_eq!(ARCHIVED_BYTES_PER_LOCK_MAX, 16_384);
+        assert_eq!((ARCHIVED_BYTES_PER_LOCK_MAX, WAITS_BYTES_PER_LOCK_MAX), (16_384, 65_536));
         let texts = [NAME_BYTES_MAX, OWNER_BYTES_MAX, REASON_BYTES_MAX, METADATA_BYTES_MAX];
         assert_eq!(texts, [512, 256, 1_024, 4_096]);
         let contents = [VALUE_BYTES_MAX, PAYLOAD_BYTES_MAX, RECORD_KEY_BYTES_MAX, RECORD_BYTES_MAX];

@@ -27,5 +27,6 @@ pub mod ids;
 pub(crate) mod level_rules;
 pub mod limits;
 pub mod outcome;
+pub mod past_wait;
 pub mod time;
 pub mod txn_effect;

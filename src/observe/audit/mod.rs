@@ -19,7 +19,7 @@
 //! displace log entries.
 //!
 //! Rejected requests change nothing, and a retry loop can send thousands per second. Beyond a
-//! modest rate, `rejections` aggregates their lines.
+//! modest rate, `rejections` aggregates their lines, and those of waiters that gave up.
 //!
 //! If the lines of a log entry are missing, the file reports it. A `gap` line lists the affected
 //! log indexes if the queue was full, a write failed, the node crashed before writing, or it
@@ -218,7 +218,7 @@ impl Audit {
         match request.budget {
             AuditBudget::Within => records.push(record),
             AuditBudget::Unauthenticated => {
-                if requests.rejections.may_write_line(UNAUTHENTICATED) {
+                if requests.rejections.may_write_line(UNAUTHENTICATED, &record) {
                     records.push(record);
                 } else {
                     requests.rejections.count(UNAUTHENTICATED, record);
@@ -346,7 +346,7 @@ impl EntryQueue {
         records.retain(|record| {
             // Changes are never aggregated, so that no load can hide a grant.
             let Some(prefix) = record.rejected_under() else { return true };
-            let may_write = self.rejections.may_write_line(prefix);
+            let may_write = self.rejections.may_write_line(prefix, record);
             if !may_write {
                 self.rejections.count(prefix, record.clone());
             }

@@ -1,11 +1,14 @@
 //! Converts applied log entries and client requests into audit records. The action names, field
 //! names and details are a released format.
 
+use std::fmt::Write as _;
+
 use oarlock_core::command::{Command, Mode, Operation};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LockName, Metadata, Owner};
 use oarlock_core::named::{EditTarget, HOLDER_KEY, NewEnd};
-use oarlock_core::outcome::{FailedLease, Grant, Outcome};
+use oarlock_core::outcome::{EndReason, FailedLease, Grant, Outcome};
+use oarlock_core::past_wait::{Blocker, BlockerKind, PastWait};
 use oarlock_service::identity::accounts::Resource;
 use oarlock_service::identity::workload::origin::{RUN_KEY, SUBJECT_KEY};
 use oarlock_service::rpc::command_info::CommandInfo;
@@ -47,6 +50,12 @@ pub(super) struct AuditRecord {
     /// The reason for an intervention or a failure, or the check that a JWT has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    /// The time that a waiter spent in the queue. An aggregated line has the sum.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) waited_ms: Option<u64>,
+    /// What was in the way of a waiter when it left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    blocked_by: Option<String>,
     /// The number of rejected requests that the line aggregates.
     #[serde(skip_serializing_if = "Option::is_none")]
     count: Option<u64>,
@@ -54,6 +63,8 @@ pub(super) struct AuditRecord {
 
 /// The action of a command that the state machine rejected.
 const REFUSED: &str = "refused";
+/// The action of a waiter that left without a grant.
+const LEFT_QUEUE: &str = "left-queue";
 
 impl AuditRecord {
     fn new(action: &'static str) -> Self {
@@ -100,10 +111,12 @@ impl AuditRecord {
         self.count.unwrap_or(1)
     }
 
-    /// If the record describes a rejected command, returns the first segment of its lock name with
-    /// the slash. It is empty for a name with one segment.
+    /// If the record describes a rejected command or a waiter that gave up, returns the first segment
+    /// of its lock name with the slash. It is empty for a name with one segment.
     pub(super) fn rejected_under(&self) -> Option<&str> {
-        if self.action != REFUSED {
+        let has_given_up = self.action == LEFT_QUEUE
+            && self.detail.as_deref() != Some(labels::lease_end(EndReason::Forced));
+        if self.action != REFUSED && !has_given_up {
             return None;
         }
 
@@ -311,7 +324,12 @@ pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<AuditRecord>) {
                 records.extend(of_command(command, outcome));
                 records.extend(of_kept(command, outcome));
             }
-            records.extend(applied.events.iter().filter_map(of_event));
+            for event in &applied.events {
+                records.extend(of_event(event));
+                if let EventKind::Ended { waits, .. } = &event.kind {
+                    records.extend(waits.iter().map(of_wait));
+                }
+            }
             (Some(entry.wall_ms), records)
         }
     }
@@ -420,7 +438,39 @@ fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
     Some(AuditRecord { actor, ..record.of_holder(info.metadata) })
 }
 
-/// Describes a grant or the end of a lease. Other events have no line.
+/// Describes a waiter that left a queue without a grant.
+fn of_wait(wait: &PastWait) -> AuditRecord {
+    let blockers: Vec<String> = wait.blockers.iter().map(|it| describe_blocker(it, wait)).collect();
+    AuditRecord {
+        reason: wait.reason.as_ref().map(|reason| reason.as_str().to_owned()),
+        waited_ms: Some(wait.waited_ms),
+        blocked_by: (!blockers.is_empty()).then(|| blockers.join("; ")),
+        ..AuditRecord::new(LEFT_QUEUE)
+            .by(&wait.owner)
+            .on([&wait.name])
+            .with_detail(labels::lease_end(wait.end_reason))
+            .of_holder(Some(&wait.metadata))
+    }
+}
+
+/// Formats a blocker, as in `holder: ann (token 7)` or `freeze of deploy/: ops (token 5)`.
+fn describe_blocker(blocker: &Blocker, wait: &PastWait) -> String {
+    let mut text = labels::blocker(&blocker.kind).to_owned();
+    if let BlockerKind::Freeze(frozen) = &blocker.kind {
+        let _ = write!(text, " of {frozen}");
+    } else if blocker.name != wait.name {
+        let _ = write!(text, " of {}", blocker.name);
+    }
+    if let Some(owner) = &blocker.owner {
+        let _ = write!(text, ": {owner}");
+    }
+    if let Some(token) = blocker.token {
+        let _ = write!(text, " (token {})", token.0);
+    }
+    text
+}
+
+/// Describes the start or the end of a grant.
 fn of_event(event: &Event) -> Option<AuditRecord> {
     match &event.kind {
         EventKind::Granted { grant, .. } => {
@@ -441,15 +491,8 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
         }
         EventKind::Ended { ended, owner, reason, .. } => {
             // Only a lease that was granted has a fencing token. The end of a freeze is a thaw.
-            let action = match ended.token {
-                Some(_) if ended.name.frozen().is_some() => "thawed",
-                Some(_) => "ended",
-                None if ended.is_removed_waiter() => "left-queue",
-                // The lease never held the lock, and no operator was involved.
-                None => return None,
-            };
-
-            let token = ended.token.map(|token| token.0);
+            let token = Some(ended.token?.0);
+            let action = if ended.name.frozen().is_some() { "thawed" } else { "ended" };
             let reason = reason.as_ref().map(|reason| reason.as_str().to_owned());
             let record = AuditRecord::new(action)
                 .by(owner)

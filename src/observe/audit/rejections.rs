@@ -1,9 +1,9 @@
-//! Aggregates the audit lines of rejected requests.
+//! Aggregates the audit lines of rejected requests, and of waiters that gave up.
 //!
 //! A client that retries a held lock without backoff is rejected thousands of times per second.
 //! With a line for each rejection, it would rotate out the audit trail of all teams within minutes.
 //! Beyond a modest rate, equal lines are therefore counted, and written once with a `count`. This
-//! applies only to requests that changed nothing.
+//! applies only to requests that got no lock.
 //!
 //! The limits apply to each *source*, so that one team's loop does not reduce the detail about
 //! other teams. The source is the identity if the node knows it, and otherwise the first segment of
@@ -18,7 +18,8 @@ use crate::audit::record::AuditRecord;
 
 /// Counts are written at the end of each window of this length.
 const WINDOW_MS: u64 = 10_000;
-/// Number of lines per window that [`RejectionCounts::may_write_line`] allows for one source.
+/// Number of lines per window that [`RejectionCounts::may_write_line`] allows for one source and
+/// one kind of line.
 const LINES_PER_WINDOW: u32 = 100;
 /// Maximum number of different lines that are counted for one source. Further lines are counted
 /// without their details, because a loop may use a new lock name or owner for each request.
@@ -37,8 +38,17 @@ pub(super) struct RejectionCounts {
 
 #[derive(Default)]
 struct SourceCounts {
-    lines_requested: u32,
-    counts: BTreeMap<AuditRecord, u64>,
+    /// By the number of digits of the wait time, or `None` for lines without one. Neither rejections
+    /// nor a crowd of short waits can thus take the line of a long wait.
+    lines_requested: BTreeMap<Option<u32>, u32>,
+    counts: BTreeMap<AuditRecord, Totals>,
+}
+
+/// What the equal lines of a window add up to.
+#[derive(Default)]
+struct Totals {
+    count: u64,
+    waited_ms: Option<u64>,
 }
 
 impl RejectionCounts {
@@ -55,22 +65,29 @@ impl RejectionCounts {
         records
     }
 
-    /// Whether a source without an account may write one more line in this window.
-    pub(super) fn may_write_line(&mut self, source: &str) -> bool {
+    /// Whether a source without an account may write one more such line in this window.
+    pub(super) fn may_write_line(&mut self, source: &str, record: &AuditRecord) -> bool {
         let (_, source) = self.source(source);
-        source.lines_requested = source.lines_requested.saturating_add(1);
-        source.lines_requested <= LINES_PER_WINDOW
+        let kind = record.waited_ms.map(|waited_ms| waited_ms.max(1).ilog10());
+        let requested = source.lines_requested.entry(kind).or_default();
+        *requested = requested.saturating_add(1);
+        *requested <= LINES_PER_WINDOW
     }
 
     /// Counts a rejection instead of writing its line.
-    pub(super) fn count(&mut self, source: &str, record: AuditRecord) {
+    pub(super) fn count(&mut self, source: &str, mut record: AuditRecord) {
         self.is_active = true;
+        let waited_ms = record.waited_ms.take();
 
         // A loop that varies its requests must not grow the map without bound.
         let (name, SourceCounts { counts, .. }) = self.source(source);
         let fits = counts.len() < COUNTED_LINES_MAX || counts.contains_key(&record);
         let counted_record = if fits { record } else { record.without_details(name) };
-        *counts.entry(counted_record).or_default() += 1;
+        let totals = counts.entry(counted_record).or_default();
+        totals.count += 1;
+        if let Some(waited_ms) = waited_ms {
+            totals.waited_ms = Some(waited_ms.saturating_add(totals.waited_ms.unwrap_or(0)));
+        }
     }
 
     /// Returns the counts if none has changed since the previous call. After a loop has ended,
@@ -84,8 +101,9 @@ impl RejectionCounts {
     pub(super) fn take(&mut self) -> Vec<AuditRecord> {
         let mut records = Vec::new();
         for source in self.sources.values_mut() {
-            for (record, count) in std::mem::take(&mut source.counts) {
-                records.push(record.with_count(count));
+            for (mut record, totals) in std::mem::take(&mut source.counts) {
+                record.waited_ms = totals.waited_ms;
+                records.push(record.with_count(totals.count));
             }
         }
         records

@@ -529,6 +529,46 @@ async fn rejected_commands_are_aggregated_by_prefix_but_changes_never() {
     assert_eq!(verify_file(&path, None).expect("the audit chain is intact").gaps, 0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn crowd_of_short_waits_is_aggregated_but_long_wait_has_its_line() {
+    let acquire = |id, owner, wait_ms| {
+        let name = LockName::new("deploy/web").expect("the name is valid");
+        let (lease_id, mode, lock_delay) = (LeaseId(id), Mode::Exclusive, LockDelay::NONE);
+        Command::from(Operation::Acquire(Acquire {
+            claims: Claims::One(Claim { lease_id, name, mode, lock_delay }),
+            owner: Owner::new(owner).expect("the owner is valid"),
+            lifetime: LeaseLifetime::Forever,
+            wait: Wait::new(wait_ms).expect("the wait is valid"),
+            grace: Grace::NONE,
+            request_id: None,
+            metadata: Metadata::default(),
+            extras: None,
+        }))
+    };
+    let at = |ms| LeaseTime(0).plus_ms(ms);
+    let mut commands = vec![(at(0), acquire(1, "slow", 0)), (at(0), acquire(2, "job", 5_000))];
+    commands.extend((0..300).map(|id| (at(id * 10), acquire((id + 3).into(), "crowd", 10))));
+    commands.push((at(3_000), Operation::Advance.into()));
+    commands.push((at(5_000), Operation::Advance.into()));
+    let entry = Entry { level: LEVEL, wall_ms: 7, commands };
+    let applied = Machine::new().apply(&entry).expect("the level is known");
+
+    let dir = tempfile::tempdir().expect("a temp directory is created");
+    let path = dir.path().join("audit");
+    let audit = start(&path, 0);
+    audit.record_entry(1, &AppliedEntry::Commands(&entry, &applied));
+    audit.finish().await;
+
+    assert_eq!(lines_and_requests(&path, "left-queue"), (100 + 1 + 1, 301));
+    let all = lines(&path);
+    let job = all.iter().find(|line| line["actor"] == "job").expect("the job has a line");
+    assert_eq!((&job["detail"], &job["waited_ms"]), (&"wait-timeout".into(), &5_000.into()));
+    assert_eq!(job["blocked_by"], "holder: slow (token 1)");
+    let crowd = all.iter().find(|line| line.get("count").is_some()).expect("a line has a count");
+    assert_eq!((&crowd["actor"], &crowd["count"]), (&"crowd".into(), &200.into()));
+    assert_eq!(crowd["waited_ms"], 2_000);
+}
+
 #[test]
 fn quota_rejections_are_reported_once_with_their_count() {
     let mut reported = super::QuotaRejections::default();

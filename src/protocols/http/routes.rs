@@ -206,12 +206,12 @@ fn data_routes() -> Vec<(Route, Methods, Summaries)> {
         (
             Route::new("/v1/history", route_actions::LIST),
             get(values_history::find_grants),
-            &[("GET", "Find a grant by fencing token, or list recent grants")],
+            &[("GET", "Find a grant by fencing token, or list recent grants and waits")],
         ),
         (
             Route::new("/v1/history/{name}", route_actions::LIST),
             get(values_history::history),
-            &[("GET", "List the grants of a lock, latest first")],
+            &[("GET", "List the grants and waits of a lock, latest first")],
         ),
         (
             Route::new("/v1/watch", route_actions::LIST),

@@ -20,7 +20,7 @@ const INDEX: &str = include_str!("ui/index.html");
 /// The version for the UI's header. `/openapi.json` also has it, but is too large to fetch for that.
 const VERSION_SCRIPT: &str = concat!("export const VERSION = '", env!("CARGO_PKG_VERSION"), "';\n");
 /// The name, content type and contents of each asset.
-const FILES: [(&str, &str, &str); 25] = [
+const FILES: [(&str, &str, &str); 26] = [
     ("page.css", "text/css; charset=utf-8", include_str!("ui/page.css")),
     ("icon.svg", "image/svg+xml", include_str!("ui/icon.svg")),
     ("api.js", SCRIPT, include_str!("ui/api.js")),
@@ -46,6 +46,7 @@ const FILES: [(&str, &str, &str); 25] = [
     ("timeline.js", SCRIPT, include_str!("ui/timeline.js")),
     ("usage.js", SCRIPT, include_str!("ui/usage.js")),
     ("version.js", SCRIPT, VERSION_SCRIPT),
+    ("waits.js", SCRIPT, include_str!("ui/waits.js")),
 ];
 
 /// The Content Security Policy. It allows resources from this node only, forbids inline code, and

@@ -342,6 +342,7 @@ impl Continuation<'_> {
             except: _,
             covers_below: _,
             keeps_on_loss: _,
+            earlier_wait_ms: _,
         } = options;
 
         // An expired JWT may do nothing that affects other clients. A higher build number would

@@ -4,6 +4,7 @@
 //! They are constants, so client input cannot reach a log through them.
 
 use oarlock_core::outcome::{EndReason, Outcome, Rejection};
+use oarlock_core::past_wait::BlockerKind;
 
 /// Returns the label of an outcome. For a rejection, this is the label of its reason.
 pub(crate) fn outcome(outcome: &Outcome) -> &'static str {
@@ -80,6 +81,17 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
 /// Returns the label for the reason why a lease ended.
 pub fn lease_end(reason: EndReason) -> &'static str {
     lease_end_with_sentence(reason).0
+}
+
+/// Returns the label of what was in the way of a waiter.
+pub fn blocker(kind: &BlockerKind) -> &'static str {
+    match kind {
+        BlockerKind::Holder { .. } => "holder",
+        BlockerKind::Freeze(_) => "freeze",
+        BlockerKind::LockDelay => "lock-delay",
+        BlockerKind::MinHold => "min-hold",
+        BlockerKind::Waiter => "waiter",
+    }
 }
 
 /// Returns the label and a human-readable phrase for the reason why a lease ended.

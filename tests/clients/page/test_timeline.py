@@ -7,7 +7,8 @@ import unittest
 from typing import Any
 from urllib.parse import quote
 
-from test_page import HOSTILE, Page, call, freeze, row, take, wait
+from test_page import ADDRESS, HOSTILE, Page, call, freeze, row, take, wait
+from testbed import send_http
 
 LOCKS = 50
 ROUNDS = 200
@@ -91,6 +92,25 @@ class Timeline(Page):
         call("POST", "/v1/freezes/lift", {"name": "open/", "reason": "done"})
         self.open("#prefix=open/")
         self.browser.until(f"{drawn}.join() === '1,0'")
+
+    def test_waiter_that_gave_up_is_shown_with_its_blockers(self) -> None:
+        freeze("night/", reason=HOSTILE)
+        take("night/web", "ann", override="INC-42")
+        self.open("#prefix=night/&lock=night/web")
+        self.shows("#history", "Override: INC-42")
+
+        # The second request continues the first, and replaces it on the open page.
+        request = {"owner": "job", "ttl_ms": 5_000, "wait_ms": 1_000}
+        for summary in ("^1 request gave up", "^2 requests gave up"):
+            send_http(ADDRESS, "POST", "/v1/locks/night/web", request, "")
+            self.shows("#gave-up summary", summary)
+        blockers = "Blocked by the freeze of night/ by anna: <script>.*Blocked by ann: INC-42"
+        self.shows("#lock-waits", f"^job waited \\d+ s.*{blockers}.*timed out \\(2 requests\\)$")
+        self.browser.click("#lock-times .bar.gave-up")
+        self.shows("#lock-times .about", f"^job gave up after .*{blockers}")
+
+        call("POST", "/v1/freezes/lift", {"name": "night/", "reason": "done"})
+        self.shows("#history", "Freeze of night/ by anna")
 
     def test_timeline_helper_functions(self) -> None:
         self.open()

@@ -14,6 +14,7 @@ mod force_release;
 mod gate;
 mod habits;
 mod hedged_rejections;
+mod history;
 mod id_token;
 mod late_grants;
 mod lost_quorum;

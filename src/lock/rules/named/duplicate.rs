@@ -288,6 +288,8 @@ impl Lease {
 
         // A client adds the reported wait to its local lease deadline, so the grant must not report
         // a longer wait than the latest of its clients had (P3 in `docs/guarantees.md`).
+        // The history shows the whole wait.
+        let earlier_wait_ms = if rules.records_waits() { self.queued_ms(now) } else { 0 };
         self.acquired_at = now;
         self.restate(request, rules);
 
@@ -296,6 +298,7 @@ impl Lease {
         self.change_options(|own| {
             let old_max_hold = own.max_hold;
             *own = request.options().cloned().unwrap_or_default();
+            own.earlier_wait_ms = earlier_wait_ms;
             if request.holder_ttl() == NewHolderTtl::Default {
                 own.max_hold = own.max_hold.or(old_max_hold);
             }
@@ -354,5 +357,5 @@ impl Lease {
 
 /// Returns the options that affect a request while it waits.
 fn queueing_options(options: &AcquireOptions) -> AcquireOptions {
-    AcquireOptions { max_hold: None, min_hold: None, ..options.clone() }
+    AcquireOptions { max_hold: None, min_hold: None, earlier_wait_ms: 0, ..options.clone() }
 }

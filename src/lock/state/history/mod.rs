@@ -1,5 +1,5 @@
 //! The history of ended grants, with their owners, times and tokens. It is for display only: no
-//! rule reads it.
+//! decision reads it. The waits that ended without a grant are apart from the grants, in `waits`.
 //!
 //! ```text
 //! ended grant -> ring: the latest grants of all locks -> archive: the last few of each lock
@@ -20,6 +20,7 @@ mod bloom;
 mod name_filter;
 mod name_tree;
 mod run_result;
+mod waits;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -33,6 +34,8 @@ pub(crate) use self::archive_cursor::ArchiveCursor;
 pub use self::archived_lock::ArchiveRow;
 pub(crate) use self::bloom::ChunkFilter;
 pub use self::run_result::RunResult;
+pub(crate) use self::waits::EndedWaits;
+pub use self::waits::WaitsRow;
 use crate::state::chunked_log::ChunkedLog;
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::lease::{GrantState, Lease};
@@ -97,6 +100,12 @@ impl PastGrant {
         self.metadata.entries().any(|(key, _)| key == MAX_HOLD_KEY)
     }
 
+    /// Whether the grant expired or was force-released.
+    pub(crate) fn was_lost(&self) -> bool {
+        let Some(end) = &self.end else { return false };
+        end.end_reason == EndReason::Forced || end.end_reason.is_holder_loss()
+    }
+
     /// Returns what the entry counts towards the limits on the bytes of the history.
     fn bytes(&self) -> usize {
         let reason = self.end.as_ref().and_then(|end| end.reason.as_deref());
@@ -139,7 +148,7 @@ impl PastGrant {
             mode: lease.mode,
             metadata,
             granted_wall_ms: held.since_wall_ms,
-            waited_ms: held.granted_at.ms_since(lease.acquired_at),
+            waited_ms: lease.queued_ms(held.granted_at),
             held_ms: now.ms_since(held.granted_at),
             end,
         }

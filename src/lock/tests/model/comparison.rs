@@ -11,6 +11,8 @@ use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::{ApplyResult, Machine};
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
 use oarlock_core::query::listing::PageBuilder;
+use oarlock_core::query::name_range::NameRange;
+use oarlock_core::query::past_waits::WaitSearch;
 use oarlock_core::query::{LeaseView, LockView};
 use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::Period;
@@ -99,7 +101,9 @@ impl Pair {
             let expected = history_page(grants, name, before, limit);
             same("the history", &self.history(name, before, limit), &expected)?;
         }
-        Ok(())
+        let mut search = WaitSearch::new(vec![NameRange::Lock(name.clone())], 0, usize::MAX);
+        let waits = complete(|| machine.search_waits(&mut search, 1)).waits;
+        same("the ended waits", &waits, &model.waits_of(name))
     }
 
     fn compare_builds(&self, name: &LockName) -> Comparison {

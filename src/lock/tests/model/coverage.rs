@@ -148,6 +148,7 @@ const SITUATIONS: &[(&str, &[&str])] = &[
         "level>=9",
         &["archive dropped details", "archive evicted a lock", "busy lock kept its success"],
     ),
+    ("level>=10", &["continued a wait", "evicted a wait", "evicted the waits of a lock"]),
     ("level>=10", &["kept a lost lease", "marked a successor", "spared a marked lease"]),
     ("level>=10", &["recorded a failed tick", "recorded a rejection", "raised the tokens"]),
     ("level>=10", &["confirmed instead of queueing", "thawed the locks below"]),

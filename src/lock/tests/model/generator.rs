@@ -136,8 +136,8 @@ const TIGHT_LIMITS: &[(&str, u64)] = &[
 ];
 
 /// Limits that every script has. They keep the state small, because each step compares all of it.
-const SHORT_RETENTION: &str =
-    "history_max=5 detailed_locks_max=2 recent_ends_max=6 answers_per_chunk=2 answer_kept_ms=8000";
+const SHORT_RETENTION: &str = "history_max=5 detailed_locks_max=2 recent_ends_max=6 answers_per_chunk=2 answer_kept_ms=8000 \
+     waits_per_lock_max=3 waits_bytes_max=3000";
 
 pub(crate) fn generate(seed: u64) -> Script {
     let mut generator = Generator::new(seed);

@@ -152,6 +152,15 @@ fn commands_outcomes_and_rows_of_level_8_have_fixed_bytes() {
 }
 
 #[test]
+fn row_of_ended_waits_has_fixed_bytes() {
+    let machine = after(&["0 acquire a id=1", "0 acquire a id=2 wait=1s", "1000 advance"]);
+    let (key, row) = machine.rows().last().expect("the state has rows");
+    let wait = "016108636c69656e742d32000000fbe803fbe80301fc40420f00fa0500";
+    let blocker = "000001610108636c69656e742d31000101";
+    assert_eq!((hex(&key), hex(&row)), ("1e0161".to_owned(), format!("011401{wait}01{blocker}00")));
+}
+
+#[test]
 fn import_rejects_rows_of_level_8_without_their_subject() {
     let error_without = |lines: &[&str], is_missing: fn(&RowKey) -> bool| {
         let machine = after(lines);

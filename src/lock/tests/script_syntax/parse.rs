@@ -274,6 +274,7 @@ fn options(words: &mut Words) -> AcquireOptions {
         except: except.map(name).collect(),
         covers_below: words.take("below").is_some(),
         keeps_on_loss: false,
+        earlier_wait_ms: 0,
     }
 }
 
@@ -409,6 +410,8 @@ pub(crate) fn limits(line: &str) -> Limits {
     set("archived_bytes_max", &mut limits.archived_bytes_max);
     set("detailed_locks_max", &mut limits.detailed_locks_max);
     set("archived_per_lock_max", &mut limits.archived_per_lock_max);
+    set("waits_bytes_max", &mut limits.waits_bytes_max);
+    set("waits_per_lock_max", &mut limits.waits_per_lock_max);
     set("answers_max", &mut limits.request_ids_max);
     set("answers_max_below_level_7", &mut limits.request_ids_max_below_level_7);
     set("recent_ends_max", &mut limits.tombstones_without_request_id_max);

@@ -58,7 +58,7 @@ pub(crate) async fn delete_value(mut request: ApiRequest) -> Result<Response, Ap
     Ok(json_response(&wire::ValueDeleted { lock: lock.as_str().to_owned(), deleted: existed }))
 }
 
-/// `GET /v1/history/{name}` lists the grants of a lock, or with `as` those of one named holder.
+/// `GET /v1/history/{name}` lists the grants and waits of a lock, or with `as` those of one named holder.
 pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["limit", "before", "consistency", "as"])?;
@@ -73,14 +73,30 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
     let (response, staleness_ms) = request.app.read(query, parameters.stale()?).await?;
     let mut page = response.body;
 
+    // The waits come from this node's state.
+    let mut waits = Vec::new();
+    if before.is_none() {
+        let (service, context) = (&request.app.service, &request.app.request);
+        if !parameters.stale()? {
+            service.catch_up_after_leader_read(context).await?;
+        }
+        let since_ms = 0;
+        waits = service
+            .past_waits(&context.caller, NameRange::Lock(lock.clone()), since_ms)
+            .await?
+            .waits;
+    }
+
     // The holder filter applies after paging, so a page can be short although more pages follow.
     if let Some(holder) = &holder {
         page.grants.retain(|grant| holder_fields::belongs_to(&grant.metadata, holder));
+        waits.retain(|wait| holder_fields::belongs_to(&wait.metadata, holder));
     }
 
     let body = wire::History {
         lock: lock.to_string(),
         grants: Vec::new(),
+        waits: waits.iter().map(translate::past_wait).collect(),
         next: page.next.map(|token| token.0),
         note: NOTE.to_owned(),
     };
@@ -90,7 +106,8 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
 /// `GET /v1/history` looks up a grant by its fencing token. With `prefix` or `lock`, it lists
 /// recent grants instead.
 pub(crate) async fn find_grants(request: ApiRequest) -> Result<Response, ApiError> {
-    let parameters = request.query(&["token", "consistency", "prefix", "lock", "after"])?;
+    let parameters =
+        request.query(&["token", "consistency", "prefix", "lock", "after", "since_ms"])?;
     if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
         return recent(&request.app, &parameters).await;
     }
@@ -113,7 +130,7 @@ pub(crate) async fn find_grants(request: ApiRequest) -> Result<Response, ApiErro
     Ok(json_response(&wire::Aged { body, staleness_ms }))
 }
 
-/// Lists the recent grants and freezes of a lock or prefix.
+/// Lists the recent grants, freezes and waits of a lock or prefix.
 async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError> {
     // The request has `lock` or `prefix`, so a `token` is always one parameter too many.
     let scope = match (parameters.text("lock"), parameters.text("token")) {
@@ -126,8 +143,8 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
         }
     };
 
-    let cursor_max = u64::MAX;
-    let after = parameters.number("after", cursor_max)?.unwrap_or(0);
+    let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
+    let since_ms = parameters.number("since_ms", u64::MAX)?.unwrap_or(0);
 
     // A caller that may inspect only part of a prefix is told which part it gets.
     let only = match &scope {
@@ -135,7 +152,13 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
         NameRange::Lock(_) => Vec::new(),
     };
     let staleness_ms = app.prepare_local_read(parameters.stale()?).await?;
+    let waits = app.service.past_waits(app.caller(), scope.clone(), since_ms).await?;
     let mut page = app.service.recent_grants(app.caller(), scope, after).await?;
+
+    // If the response reaches back beyond the period, the omitted grants are not in it either.
+    let grant_count = page.grants.len();
+    page.grants.retain(|grant| grant.end.as_ref().is_none_or(|end| end.wall_ms >= since_ms));
+    page.has_more &= page.grants.len() == grant_count;
 
     // The history stores freezes, and the locks that they exempt (exceptions), as grants of
     // reserved lock names. `frozen` is `None` for any other name.
@@ -157,6 +180,8 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
     }
 
     body.complete_from = page.complete_from_wall_ms.map(rfc3339);
+    body.waits = waits.waits.iter().map(translate::past_wait).collect();
+    body.more_waits = waits.has_more;
     body.more = page.has_more;
     body.next = page.next;
     body.only = only;

@@ -297,7 +297,7 @@ fn watch_event(event: &Event, ranges: &[NameRange]) -> Option<WatchEvent> {
             queue_length: Some(*queue_length),
             ..of_kind("queued")
         },
-        EventKind::Ended { ended, owner, metadata, held_ms, reason } => {
+        EventKind::Ended { ended, owner, metadata, held_ms, reason, .. } => {
             // A lease without a fencing token never held the lock.
             let end_label = labels::lease_end(ended.end_reason);
             let kind = match ended.token {

@@ -166,7 +166,7 @@ fn query(op: &str, name: &str) -> Value {
         "mode" => json!({ "enum": ["exclusive", "shared", "permits"] }),
         "permits" => json!({ "type": "integer", "minimum": 1, "maximum": limits::PERMITS_MAX }),
         "request_id" => json!({ "type": "string", "format": "uuid" }),
-        "from_revision" | "after" => json!({ "type": "integer", "minimum": 0 }),
+        "from_revision" | "after" | "since_ms" => json!({ "type": "integer", "minimum": 0 }),
         "limit" => json!({ "type": "integer", "minimum": 1, "maximum": 1000, "default": 100 }),
         "cursor" => json!({ "type": "string", "pattern": hexadecimal }),
         _ => panic!("no schema for the parameter {name}"),

@@ -246,3 +246,26 @@ async fn freeze_of_the_prefixes_of_all_redis_teams_needs_force() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn waits_and_their_blockers_are_visible_only_for_inspectable_locks() {
+    let (node, admin, few) = node().await;
+    let locks = json!([{ "name": "dev/free" }, { "name": "prod/hidden" }]);
+    let body = json!({ "locks": locks, "owner": "job", "ttl_ms": 5_000, "wait_ms": 3_000 });
+    assert_eq!(node.send_json("POST", "/v1/locks", body, &admin).await.0, 409);
+
+    for path in ["/v1/history?prefix=", "/v1/history?lock=dev/free", "/v1/history/dev/free"] {
+        let all = get(&node, path, &admin).await;
+        let wait = &all["waits"][0];
+        assert_eq!((&wait["lock"], &wait["how"]), (&json!("dev/free"), &json!("wait-timeout")));
+        assert_eq!(wait["blocked_by"][0]["lock"], "prod/hidden", "{all}");
+
+        let part = get(&node, path, &few).await;
+        assert_eq!(part["waits"].as_array().map(Vec::len), Some(1), "{part}");
+        assert_eq!(part["waits"][0]["blocked_by"], json!([]));
+        assert!(!part.to_string().contains("hidden"), "{part}");
+    }
+
+    let later = get(&node, &format!("/v1/history?prefix=&since_ms={}", u64::MAX), &admin).await;
+    assert_eq!(later["waits"], Value::Null);
+}

@@ -83,10 +83,10 @@ export function blocks({ name, except = [], metadata = {} }, lock) {
 export const touches = (frozen, prefix) => covers(frozen, prefix, true) || frozen.startsWith(prefix);
 
 /**
- * Groups holds and waits by lock. `holds` are intervals from the history, and `present` are the
- * locks' current states.
+ * Groups holds and waits by lock. `holds` are intervals from the history, `present` are the locks'
+ * current states, and `givenUp` are the waits that ended without a grant.
  */
-export function gathered(holds, present, now) {
+export function gathered(holds, present, now, givenUp = []) {
   const locks = new Map();
   const of = (name) => {
     if (!locks.has(name)) locks.set(name, { name, holds: [], waits: [] });
@@ -97,6 +97,9 @@ export function gathered(holds, present, now) {
     those.push(hold);
     const ms = hold.grant.waited_ms ?? 0;
     if (ms >= WAIT_MS) waits.push({ from: hold.from - ms, until: hold.from, client: hold.grant, ms });
+  }
+  for (const wait of givenUp.filter((it) => it.waited_ms >= WAIT_MS)) {
+    of(wait.lock).waits.push({ from: Date.parse(wait.since), until: Date.parse(wait.until), client: wait, ms: wait.waited_ms, hasGivenUp: true });
   }
   for (const lock of present) {
     // Prefer the lock's current holders. The history lists a limited number of active grants, and

@@ -1,5 +1,5 @@
 // The detail panel of the selected lock: its holders, its queue, what else blocks it, the command
-// that acquires it, and its value and history.
+// that acquires it, who gave up waiting for it, and its value and history.
 
 import { call, clusterNow, pathOf, withAbsoluteTimes } from './api.js';
 import { because, clientLabel, clientText, endCauseOf, endReasonOf, flagsOf, hasFailed, isLost, keeperOf, linked, nameOf, otherMetadataOf, purposeOf, reasonOf, sharing } from './clients.js';
@@ -10,12 +10,13 @@ import { escapeText } from './escape.js';
 import { counted, dateTime, deadline, duration, number, quoted, until } from './format.js';
 import { openLiftDialog } from './freeze-dialogs.js';
 import { scopeOf, withExpiry } from './freezes.js';
-import { WAIT_MS } from './intervals.js';
+import { WAIT_MS, blocks } from './intervals.js';
 import { badges, delayOf } from './lock-state.js';
 import { shown } from './navigation.js';
 import { may } from './permissions.js';
 import { axis, drawTrack, scaled } from './timeline-bars.js';
 import { timelineOf } from './timeline.js';
+import { waitItems } from './waits.js';
 
 const GRANTS = 20;
 // A shorter estimate would read as "0 s" for a lock that is not available.
@@ -42,6 +43,7 @@ export async function readLock(signal, earlier) {
   const newest = await grantsBefore('');
   const isSame = earlier && JSON.stringify(earlier.grants.slice(0, GRANTS).map(grantState)) === JSON.stringify(newest.grants.map(grantState));
   [lock.grants, lock.older] = isSame ? [earlier.grants, earlier.older] : [newest.grants, newest.next];
+  lock.waits = newest.waits ?? [];
   if (wantsOlder && lock.older) {
     const page = await grantsBefore(`&before=${lock.older}`);
     [lock.grants, lock.older] = [[...lock.grants, ...page.grants], page.next];
@@ -53,7 +55,7 @@ export async function readLock(signal, earlier) {
 const grantState = ({ token, how, metadata }) => [token, how, metadata];
 
 /** Updates the text of the panel, or clears it if the lock has not been fetched. */
-export function writeLock({ value: lock, problem }, me) {
+export function writeLock({ value: lock, problem }, past, me) {
   const { lock: name } = shown();
   const now = clusterNow();
   const delay = lock && delayOf(lock, lock.grants[0]);
@@ -68,9 +70,10 @@ export function writeLock({ value: lock, problem }, me) {
   part('holders', lock && [lock.holders.map((it) => holderItem(lock, it, mayForce, now)), omitted(lock.holder_count - lock.holders.length)]);
   part('waiters', lock && [lock.waiters.map((it) => waiterItem(lock, it, mayForce, now)), omitted(lock.queue_length - lock.waiters.length)]);
   part('lock-freezes', lock?.freezes.map((it) => freezeItem(it, me, now)));
+  part('lock-waits', lock && waitItems(lock.waits, now, false));
   part('advice', lock && advice(lock, me));
   part('value', lock?.value?.value && new Text(escapeText(lock.value.value)));
-  part('history', lock?.grants.map((it) => grantItem(it, now)));
+  part('history', lock && historyItems(lock, past, now));
   byId('older').hidden = !lock?.older;
 }
 
@@ -182,13 +185,29 @@ function command(verb, { lock: name }, options) {
   return commandBox(`oarlock ${verb} ${name.startsWith('-') ? `${all} -- ${quoted(name)}` : `${quoted(name)} ${all}`}`);
 }
 
-/** Renders one entry of the lock's history. */
+/** Renders the grants that have been loaded, and the ended freezes of the same period. */
+function historyItems(lock, past, now) {
+  const from = lock.older ? lock.grants.at(-1).since : '';
+  const thawed = [...(past?.thawed.values() ?? [])].map(({ grant }) => grant).filter((it) => it.until >= from && blocks({ ...it, name: it.lock }, lock.lock));
+  const entries = [...lock.grants.map((it) => [it.token, grantItem(it, now)]), ...thawed.map((it) => [it.token, thawedItem(it, now)])];
+  return entries.sort(([a], [b]) => b - a).map(([, item]) => item);
+}
+
+function thawedItem(freeze, now) {
+  return make('li', 'frozen',
+    make('p', '', 'Freeze of ', named(freeze.lock), ' by ', clientLabel(freeze), because(freeze.metadata.reason)),
+    make('p', 'soft', between(' · ', [dateTime(Date.parse(freeze.since), now), [`ended after ${duration(freeze.held_ms)}`, because(endReasonOf(freeze))]])));
+}
+
+/** Renders one grant of the lock's history. */
 function grantItem(grant, now) {
   const kind = isLost(grant) || hasFailed(grant) ? 'lost' : grant.how === null ? 'held' : 'released';
   const stillHeld = grant.result ? `${grant.result}, still held` : 'still held';
   const ended = grant.how === null ? stillHeld : [`${endCauseOf(grant)} after ${duration(grant.held_ms)}`, because(endReasonOf(grant))];
   const waited = grant.waited_ms >= WAIT_MS && `waited ${duration(grant.waited_ms)}`;
+  const override = grant.metadata['oarlock.override'];
   return make('li', kind,
     make('p', '', clientLabel(grant), because(purposeOf(grant))),
+    override && make('p', '', 'Override', because(override)),
     make('p', 'soft', between(' · ', [dateTime(Date.parse(grant.since), now), waited, ended, `fencing token ${grant.token}`])));
 }

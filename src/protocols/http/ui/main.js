@@ -27,6 +27,7 @@ import { showTooltip } from './timeline-bars.js';
 import { readHistory } from './timeline.js';
 import { showUsage } from './usage.js';
 import { VERSION } from './version.js';
+import { showWaits } from './waits.js';
 
 // Renewals produce no events, so the remaining TTLs have to be polled.
 const POLL_INTERVAL_MS = 5_000;
@@ -78,7 +79,7 @@ function drawSoon() {
 function draw() {
   showView();
   // Update the lock panel first. It narrows the list, whose bars depend on the final width.
-  writeLock(lock, me.value);
+  writeLock(lock, lockPast.value, me.value);
   rowCount = showList(overview.value, past.value, frozen.value?.freezes ?? []);
   drawLock(lock.value, lockPast.value);
   write();
@@ -109,6 +110,7 @@ function write() {
   showOutage(cluster.value, isUnreachable);
   showProblem();
   showFreezes(freezes, plans, me.value, now);
+  showWaits(past.value?.waits ?? [], now);
   showNumbers(overview.value, failedCount.value, now);
   showFilters(overview.value, rowCount);
   showEmpty(overview, me.value, rowCount);
@@ -262,7 +264,7 @@ setInterval(() => document.hidden || readAll(), POLL_INTERVAL_MS);
 setInterval(() => {
   if (document.hidden) return;
   writeRows();
-  writeLock(lock, me.value);
+  writeLock(lock, lockPast.value, me.value);
   write();
 }, 1_000);
 fill(byId('version'), `v${VERSION}`);

@@ -6,6 +6,7 @@ import { between, make, named } from './dom.js';
 import { escapeLine } from './escape.js';
 import { WAIT_MS, joined, ticks } from './intervals.js';
 import { dayOf, dateTime, period, duration } from './format.js';
+import { blockersOf, endOf } from './waits.js';
 
 // Maximum number of owners or other items in one tooltip.
 const OWNERS = 5;
@@ -47,7 +48,8 @@ export function drawTrack(box, lane, frozen, range) {
   track.setAttribute('role', 'group');
   track.setAttribute('aria-label', `Timeline of ${escapeLine(lane.name)}. Use the arrow keys to move between bars.`);
   for (const at of range.ticks) track.append(positioned(make('span', 'tick'), { from: at, until: at }, range));
-  const bars = [['frozen', frozen], ['wait', lane.waits], ['hold', lane.holds]].flatMap(([kind, spans]) => (
+  const [givenUp, waits] = [true, false].map((hasGivenUp) => lane.waits.filter((it) => Boolean(it.hasGivenUp) === hasGivenUp));
+  const bars = [['frozen', frozen], ['wait', waits], ['gave-up', givenUp], ['hold', lane.holds]].flatMap(([kind, spans]) => (
     joined(spans.map((it) => ({ from: it.from, until: it.until, all: [it] })), BAR_PX * range.pixelMs).map((group) => bar(kind, group, range))
   ));
   // The arrow keys follow DOM order, which must be chronological.
@@ -57,7 +59,7 @@ export function drawTrack(box, lane, frozen, range) {
   box.replaceChildren(track);
 }
 
-const VERBS = { hold: 'held by', wait: 'requested by', frozen: 'frozen by' };
+const VERBS = { hold: 'held by', wait: 'requested by', 'gave-up': 'requested in vain by', frozen: 'frozen by' };
 
 function bar(kind, group, range) {
   const [first, ...others] = group.all;
@@ -75,13 +77,17 @@ function tooltipContent(kind, { until, all }) {
   const now = clusterNow();
   const begun = all.reduce((least, it) => Math.min(least, it.begun), Infinity);
   const times = all.some((it) => it.isNow) ? `since ${dateTime(begun, now)}` : period(begun, until, now);
-  const lengthOf = (it) => (it.isNow || it.client ? it.until - it.begun : it.grant.held_ms);
+  const lengthOf = (it) => (it.hasGivenUp ? it.ms : it.isNow || it.client ? it.until - it.begun : it.grant.held_ms);
   const worst = all.reduce((best, it) => (lengthOf(it) > lengthOf(best) ? it : best));
   const longest = duration(lengthOf(worst));
   if (kind === 'frozen') {
     const reasonOf = (grant) => (grant.how ? grant.metadata.reason : grant.reason);
     const line = ({ name, grant }) => make('p', '', named(name), ' frozen by ', clientLabel(grant), because(reasonOf(grant)));
     return [all.slice(0, OWNERS).map(line), make('p', 'soft', times)];
+  }
+  if (kind === 'gave-up') {
+    const lead = all.length > 1 ? [`${all.length} waiters gave up. Longest: `, clientLabel(worst.client)] : [clientLabel(worst.client), ' gave up'];
+    return [make('p', '', lead, ` after ${longest}`), blockersOf(worst.client), make('p', 'soft', between(' · ', [times, endOf(worst.client)]))];
   }
   if (kind === 'wait') {
     const waited = all.length === 1 ? [clientLabel(worst.client), ' waited'] : [`${all.length} waiters. Longest: `, clientLabel(worst.client)];

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use oarlock_client::wire;
 use oarlock_core::command::{KEPT_KEY, Mode, RESULT_KEY};
-use oarlock_core::history::PastGrant;
+use oarlock_core::history::{BUILD_KEY, PastGrant};
 use oarlock_core::ids::{Metadata, Owner};
 use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, TickRun, ValueInfo};
+use oarlock_core::past_wait::{Blocker, BlockerKind, PastWait};
 use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
 use oarlock_service::Service;
@@ -270,6 +271,42 @@ pub(crate) fn past_grant(grant: &PastGrant) -> wire::PastGrant {
         held_ms: grant.held_ms,
         how: end.map(|end| labels::lease_end(end.end_reason).to_owned()),
         reason: reason_of(grant),
+    }
+}
+
+pub(crate) fn past_wait(wait: &PastWait) -> wire::PastWait {
+    let mut metadata = metadata(&wait.metadata);
+    metadata.extend(wait.build.map(|build| (BUILD_KEY.to_owned(), build.to_string())));
+    wire::PastWait {
+        lock: wait.name.to_string(),
+        owner: wait.owner.to_string(),
+        metadata,
+        since: rfc3339(wait.ended_wall_ms.saturating_sub(wait.elapsed_ms)),
+        until: rfc3339(wait.ended_wall_ms),
+        waited_ms: wait.waited_ms,
+        requests: wait.requests,
+        how: labels::lease_end(wait.end_reason).to_owned(),
+        reason: wait.reason.as_ref().map(ToString::to_string),
+        multi_lock: wait.has_other_locks,
+        blocked_by: wait.blockers.iter().map(blocker).collect(),
+        omitted: wait.omitted,
+    }
+}
+
+fn blocker(blocker: &Blocker) -> wire::Blocker {
+    let (frozen, others) = match &blocker.kind {
+        BlockerKind::Freeze(name) => (Some(name.to_string()), 0),
+        BlockerKind::Holder { others } => (None, *others),
+        BlockerKind::LockDelay | BlockerKind::MinHold | BlockerKind::Waiter => (None, 0),
+    };
+    wire::Blocker {
+        kind: labels::blocker(&blocker.kind).to_owned(),
+        lock: blocker.name.to_string(),
+        frozen,
+        owner: blocker.owner.as_ref().map(ToString::to_string),
+        metadata: metadata(&blocker.metadata),
+        token: blocker.token.map(|token| token.0),
+        others,
     }
 }
 

@@ -4,6 +4,7 @@
 pub mod dry_run;
 pub mod duplicates;
 pub(crate) mod loss_reasons;
+mod past_waits;
 mod ticks;
 
 use std::cmp::Reverse;
@@ -159,6 +160,21 @@ impl Service {
         Ok(visible)
     }
 
+    /// Returns the parts of a lock or prefix that the caller may inspect. Fails if there are none.
+    fn inspectable_ranges(
+        &self,
+        caller: &Caller,
+        scope: NameRange,
+    ) -> Result<Vec<NameRange>, ServiceError> {
+        match &scope {
+            NameRange::Lock(name) => {
+                self.permit(caller, Action::Inspect, Scope::Name(name.as_str()))?;
+                Ok(vec![scope])
+            }
+            NameRange::Prefix(prefix) => Ok(self.inspectable_names(caller, prefix)?.ranges),
+        }
+    }
+
     /// Returns the names under `prefix` on which the caller may perform one of `actions`.
     pub fn permitted_names(
         &self,
@@ -293,13 +309,7 @@ impl Service {
         after: u64,
     ) -> Result<RecentGrants, ServiceError> {
         // A caller that may inspect only parts of a prefix gets one search for each part.
-        let visible_scopes = match &scope {
-            NameRange::Lock(name) => {
-                self.permit(caller, Action::Inspect, Scope::Name(name.as_str()))?;
-                vec![scope]
-            }
-            NameRange::Prefix(prefix) => self.inspectable_names(caller, prefix)?.ranges,
-        };
+        let visible_scopes = self.inspectable_ranges(caller, scope)?;
 
         // The searches share the size limits of one response.
         let search_count = visible_scopes.len().max(1);

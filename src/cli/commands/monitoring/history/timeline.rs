@@ -7,13 +7,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use oarlock_client::ListOptions;
-use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
+use oarlock_client::wire::{Freeze, Lock, PastGrant, PastWait, RecentGrants};
 
 use crate::cli::CliError;
 use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::scope::blocks;
-use crate::cli::commands::monitoring::history::failure;
+use crate::cli::commands::monitoring::history::{failure, waits};
 use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::{escape_line, partial_view_note};
 use crate::cli::output::rejection::reason_suffix;
@@ -108,6 +108,13 @@ fn use_display_names(globals: &GlobalArgs, recent: &mut RecentGrants, locks: &mu
     for grant in &mut recent.grants {
         grant.owner = globals.display_name(&grant.owner, &grant.metadata);
     }
+    for wait in &mut recent.waits {
+        wait.owner = globals.display_name(&wait.owner, &wait.metadata);
+        for blocker in &mut wait.blocked_by {
+            blocker.owner =
+                blocker.owner.as_ref().map(|it| globals.display_name(it, &blocker.metadata));
+        }
+    }
     for lock in locks {
         for holder in &mut lock.holders {
             holder.owner = globals.display_name(&holder.owner, &holder.metadata);
@@ -145,6 +152,8 @@ struct Row<'a> {
     waits: Vec<Span<'a>>,
     /// The grants whose work has failed or was stopped, each with the end of its hold.
     failures: Vec<(u64, &'a PastGrant)>,
+    /// The waits that ended without a grant, each with the time of its end.
+    given_up: Vec<(u64, &'a PastWait)>,
     /// The current state, or `None` if only the history knows the lock.
     current: Option<&'a Lock>,
 }
@@ -165,6 +174,7 @@ impl<'a> Timeline<'a> {
             row.holds.retain(|span| span.until_ms > scale.from_ms);
             row.waits.retain(|span| span.until_ms > scale.from_ms);
             row.failures.retain(|(until_ms, _)| *until_ms > scale.from_ms);
+            row.given_up.retain(|(until_ms, _)| *until_ms > scale.from_ms);
         }
         rows.retain(|_, row| !row.holds.is_empty() || !row.waits.is_empty());
         if rows.is_empty() {
@@ -240,6 +250,17 @@ impl<'a> Timeline<'a> {
             row.holds.push(hold);
         }
 
+        for wait in &self.recent.waits {
+            let (Some(from_ms), Some(until_ms)) = (wall_ms(&wait.since), wall_ms(&wait.until))
+            else {
+                continue;
+            };
+            let row = rows.entry(&wait.lock).or_default();
+            let duration_ms = Some(wait.waited_ms);
+            row.waits.push(Span { from_ms, until_ms, owner: &wait.owner, duration_ms });
+            row.given_up.push((until_ms, wait));
+        }
+
         // Current waiters have no grant yet, so the history does not contain them.
         for lock in self.locks {
             let row = rows.entry(&lock.lock).or_default();
@@ -306,8 +327,8 @@ impl Row<'_> {
         self.waits.iter().filter_map(|wait| Some((wait.duration_ms?, wait.owner))).max()
     }
 
-    /// Summarizes the current holder and waiters, the median hold, the longest wait and the
-    /// failures.
+    /// Summarizes the current holder and waiters, the median hold, the longest wait, those who
+    /// gave up, and the failures.
     fn summary(&self) -> String {
         let mut parts = Vec::new();
         if let Some(lock) = self.current {
@@ -331,8 +352,22 @@ impl Row<'_> {
         if let Some((wait_ms, owner)) = self.longest_wait() {
             parts.push(format!("longest wait {}, {owner}", span_ms(wait_ms)));
         }
+        parts.extend(self.describe_given_up());
         parts.extend(self.describe_failures());
         parts.join("; ")
+    }
+
+    /// Counts the requests that left without a grant, and says what blocked the longest.
+    fn describe_given_up(&self) -> Option<String> {
+        let given_up = self.given_up.iter().map(|(_, wait)| *wait);
+        let count: u64 = given_up.clone().map(|wait| wait.requests + wait.omitted).sum();
+        let longest = given_up.max_by_key(|wait| wait.waited_ms)?;
+
+        // The owners are display names already.
+        let blockers = waits::describe_blockers(longest, &|owner, _| owner.to_owned());
+        let blockers = blockers.map_or_default(|text| format!(", {text}"));
+        let wait_time = span_ms(longest.waited_ms);
+        Some(format!("{count} gave up, {} after {wait_time}{blockers}", longest.owner))
     }
 
     /// Counts the jobs that have failed or were stopped, and gives the reason of the latest.

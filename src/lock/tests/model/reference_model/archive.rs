@@ -42,10 +42,10 @@ impl ArchivedLock {
 
 /// A lock, as the eviction rule of level 9 sees it.
 #[derive(Clone, Copy)]
-struct Entry<'a> {
-    name: &'a LockName,
-    size: usize,
-    age: Token,
+pub(super) struct Entry<'a> {
+    pub(super) name: &'a LockName,
+    pub(super) size: usize,
+    pub(super) age: Token,
 }
 
 impl ReferenceModel {
@@ -242,7 +242,7 @@ fn oldest<'a>(entries: &[Entry<'a>]) -> Entry<'a> {
 }
 
 /// Chooses the entry to evict: the oldest of the largest group, at every depth.
-fn victim<'a>(entries: &[Entry<'a>], prefix: &str) -> Entry<'a> {
+pub(super) fn victim<'a>(entries: &[Entry<'a>], prefix: &str) -> Entry<'a> {
     let candidates = groups(entries, prefix).into_iter().map(|(group, members)| match group {
         Group::Prefix(next) => (size(&members), victim(&members, &next)),
         Group::Plain | Group::Single => (size(&members), oldest(&members)),

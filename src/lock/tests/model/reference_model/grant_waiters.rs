@@ -158,9 +158,11 @@ impl ReferenceModel {
         }
 
         let mut names = Vec::new();
+        self.is_ending_spares = true;
         for id in spare {
             names.push(self.end_lease(*id, EndReason::Released, None).name);
         }
+        self.is_ending_spares = false;
 
         let in_group = granted.len() > 1;
         for id in granted {

@@ -94,8 +94,13 @@ impl ReferenceModel {
 
     /// From level 6 on, the minimum hold time and a fixed end continue instead of restarting.
     fn options_of_successor(&self, old: &Lease) -> Options {
-        let mut options =
-            Options { bypass: None, is_pool: false, keeps_on_loss: false, ..old.options.clone() };
+        let mut options = Options {
+            bypass: None,
+            is_pool: false,
+            keeps_on_loss: false,
+            earlier_wait_ms: 0,
+            ..old.options.clone()
+        };
         if self.level < 6 {
             return options;
         }

@@ -37,7 +37,7 @@ impl ReferenceModel {
             mode: lease.mode,
             metadata,
             granted_wall_ms: held.granted_wall_ms,
-            waited_ms: held.granted_at.ms_since(lease.requested_at),
+            waited_ms: held.granted_at.ms_since(lease.requested_at) + lease.options.earlier_wait_ms,
             held_ms: self.clock.ms_since(held.granted_at),
             end,
         }

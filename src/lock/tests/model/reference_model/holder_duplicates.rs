@@ -169,9 +169,13 @@ impl ReferenceModel {
             }
 
             let earlier_max_hold = lease.options.max_hold;
+            let waited_ms = lease.options.earlier_wait_ms + self.clock.ms_since(lease.requested_at);
             lease = self.restated(*id, request);
             lease.requested_at = self.clock;
             lease.options = request.options.clone();
+            if self.level >= 10 {
+                lease.options.earlier_wait_ms = waited_ms;
+            }
             if request.holder_ttl == NewHolderTtl::Default {
                 lease.options.max_hold = lease.options.max_hold.or(earlier_max_hold);
             }
@@ -220,5 +224,5 @@ impl ReferenceModel {
 }
 
 fn without_hold_limits(options: &Options) -> Options {
-    Options { max_hold: None, min_hold_ms: None, ..options.clone() }
+    Options { max_hold: None, min_hold_ms: None, earlier_wait_ms: 0, ..options.clone() }
 }

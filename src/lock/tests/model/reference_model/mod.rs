@@ -25,7 +25,7 @@
 //! | `holder_duplicates`, `holder_commands` | a second acquire, a renewal and a release by name |
 //! | `failure` | failure reports; kept leases and their release by name |
 //! | `expiry`, `dedup` | deadlines; request ids and tombstones |
-//! | `history`, `archive`, `queries` | read-only views |
+//! | `history`, `archive`, `waits`, `queries` | read-only views |
 //! | the others | as named |
 
 mod acquire;
@@ -57,6 +57,7 @@ mod system_records;
 mod ticks;
 mod txn;
 mod values;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -68,6 +69,7 @@ use oarlock_core::ids::{AccountId, LeaseId, LockName, RecordKey, Revision, Token
 use oarlock_core::limits::Limits;
 use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Outcome, Rejection, ValueInfo};
+use oarlock_core::past_wait::PastWait;
 use oarlock_core::system_records::Record;
 use oarlock_core::time::LeaseTime;
 
@@ -105,6 +107,8 @@ pub(crate) struct ReferenceModel {
     /// Chunks of ended grants, oldest first.
     history: Vec<Vec<PastGrant>>,
     archive: Vec<ArchivedLock>,
+    /// The waits that ended without a grant, oldest first.
+    waits: BTreeMap<LockName, Vec<PastWait>>,
     /// System records, in write order.
     records: Vec<(RecordKey, Record)>,
     record_writes: u64,
@@ -119,6 +123,8 @@ pub(crate) struct ReferenceModel {
     changed_holders: BTreeSet<(HolderId, LockName)>,
     /// The subset of `changed_holders` in which a held lease has ended.
     vacated_locks: Vec<(HolderId, LockName)>,
+    /// Set while a pool request leaves the queues of the locks that it does not need.
+    is_ending_spares: bool,
     /// The rules that the command has [reached](Self::reach).
     reached: Vec<&'static str>,
 }

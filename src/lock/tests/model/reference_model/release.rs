@@ -198,10 +198,11 @@ impl ReferenceModel {
         ended
     }
 
-    /// Emits the event for the end of a grant or a wait, and adds a grant to the history.
+    /// Emits the event for the end of a grant or a wait, and adds it to the history.
     fn announce_end(&mut self, lease: &Lease, ended: &LeaseEnd, reason: Option<&Reason>) {
         let mut reason = reason.cloned();
         let mut held_ms = 0;
+        let mut waits = Vec::new();
         if lease.holds() {
             // A plain release would suggest that all work under the grant has finished.
             if ended.end_reason == EndReason::Released
@@ -215,6 +216,8 @@ impl ReferenceModel {
             }
             held_ms = self.clock.ms_since(lease.held().granted_at);
             self.add_to_history(lease, ended.end_reason, reason.clone());
+        } else if !self.is_ending_spares {
+            waits = self.record_waits(lease, ended.end_reason, reason.as_ref());
         }
 
         let event = EventKind::Ended {
@@ -223,6 +226,7 @@ impl ReferenceModel {
             metadata: lease.metadata.clone(),
             held_ms,
             reason,
+            waits: waits.into(),
         };
         self.emit_for_lock(&lease.name, event);
     }

@@ -78,6 +78,7 @@ pub(super) struct Options {
     pub(super) except: Vec<LockName>,
     pub(super) covers_below: bool,
     pub(super) keeps_on_loss: bool,
+    pub(super) earlier_wait_ms: u64,
 }
 
 impl Options {
@@ -93,6 +94,7 @@ impl Options {
             except: options.except.clone(),
             covers_below: options.covers_below,
             keeps_on_loss: options.keeps_on_loss,
+            earlier_wait_ms: options.earlier_wait_ms,
         }
     }
 

@@ -5,16 +5,18 @@ use std::ops::ControlFlow;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, RequestId, SessionId, Token};
 use oarlock_core::machine::Machine;
+use oarlock_core::past_wait::{BlockerKind, PastWait};
 use oarlock_core::query::SessionView;
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
 use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::name_range::NameRange;
+use oarlock_core::query::past_waits::WaitSearch;
 use oarlock_core::query::recent_grants::RecentSearch;
 
 use super::previews::{preview, usage};
 use super::{
-    end_reason, freeze, holder, key, lease, lock, named_holder, named_key, or_none, past, session,
-    stamp,
+    end_reason, freeze, holder, key, lease, lock, metadata, named_holder, named_key, or_none, past,
+    session, stamp,
 };
 use crate::script_syntax::parse::{Words, holder_id, name, number, pipeline};
 
@@ -144,6 +146,48 @@ fn recent(machine: &Machine, prefix: &str) -> Vec<String> {
     }
 }
 
+fn waits(machine: &Machine, prefix: &str) -> Vec<String> {
+    let mut search = WaitSearch::new(vec![NameRange::Prefix(prefix.to_string())], 0, usize::MAX);
+    let found = machine.search_waits(&mut search, usize::MAX).break_value().expect("all waits");
+    if found.waits.is_empty() {
+        return vec!["nothing".to_string()];
+    }
+    found.waits.iter().flat_map(past_wait).collect()
+}
+
+/// Shows a wait, and each of its blockers on a further line.
+fn past_wait(wait: &PastWait) -> Vec<String> {
+    let mut lines = vec![format!(
+        "{} waited {} of {} for {}, requests {}, {}{}{}{}",
+        wait.owner,
+        wait.waited_ms,
+        wait.elapsed_ms,
+        wait.name,
+        wait.requests,
+        end_reason(wait.end_reason),
+        wait.reason.as_ref().map_or_default(|reason| format!(", {reason}")),
+        metadata(&wait.metadata),
+        if wait.omitted > 0 { format!(", after {} omitted", wait.omitted) } else { String::new() },
+    )];
+    for blocker in &wait.blockers {
+        let kind = match &blocker.kind {
+            BlockerKind::Holder { others } => format!("holder and {others} others"),
+            BlockerKind::Freeze(name) => format!("freeze of {name}"),
+            BlockerKind::LockDelay => "lock-delay".to_string(),
+            BlockerKind::MinHold => "minimum hold".to_string(),
+            BlockerKind::Waiter => "waiter".to_string(),
+        };
+        lines.push(format!(
+            "  {kind} at {}: {}, token {}{}",
+            blocker.name,
+            or_none(blocker.owner.as_ref()),
+            or_none(blocker.token.map(|token| token.0)),
+            metadata(&blocker.metadata),
+        ));
+    }
+    lines
+}
+
 fn grant_of_token(machine: &Machine, token: Token) -> Option<PastGrant> {
     let mut search = TokenSearch::new(token);
     loop {
@@ -206,6 +250,7 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
         },
         "history" => history(machine, &mut words),
         "recent" => recent(machine, words.plain(1)),
+        "waits" => waits(machine, words.take("prefix").unwrap_or_default()),
         "loss" => {
             let searched_max = words.take("searched").map_or(100, number);
             let grant = machine.last_loss(&name(words.plain(1)), searched_max);

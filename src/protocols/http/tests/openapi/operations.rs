@@ -289,7 +289,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         method: "get", path: "/v1/history", id: "grant", group: "history",
-        query: &["token", "consistency", "prefix", "lock", "after"], body: Body::None,
+        query: &["token", "consistency", "prefix", "lock", "after", "since_ms"], body: Body::None,
         response: "AgedPastGrant|AgedRecentGrants", problems: &["bad-name", "token-unknown"],
         executor: Executor::Read,
     },

@@ -18,8 +18,12 @@ const UNTRIMMED_BYTES_MAX: usize = 1024;
 const RESERVED_PREFIX: &str = "oarlock.";
 
 /// Reduces large metadata to the entries from which watch events are built: the reserved ones, and
-/// the reason of a freeze or an edit.
+/// the reason of a freeze or an edit. Also drops the ended waits, which have further metadata.
 pub(super) fn trim_metadata(event: &mut EventKind) {
+    if let EventKind::Ended { waits, .. } = event {
+        *waits = Box::default();
+    }
+
     let (metadata, shows_reason) = match event {
         EventKind::Granted { grant, .. } => (&mut grant.metadata, grant.name.frozen().is_some()),
         EventKind::Queued { metadata, .. } | EventKind::Ended { metadata, .. } => (metadata, false),
