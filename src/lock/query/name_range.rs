@@ -2,6 +2,7 @@
 
 use alloc::string::String;
 
+use crate::rules::freezes::FIRST_NAME;
 use crate::types::ids::{LockName, covers};
 
 /// Lock names that are adjacent in the sort order: one name, or all names with a prefix.
@@ -20,6 +21,11 @@ impl NameRange {
             Self::Lock(name) => name.as_str(),
             Self::Prefix(prefix) => prefix,
         }
+    }
+
+    /// Returns a lower bound of the names that excludes the reserved names of freezes.
+    pub(super) fn first_name(&self) -> &str {
+        self.start().max(FIRST_NAME)
     }
 
     /// Whether the range has this name.

@@ -11,7 +11,6 @@ use core::ops::{Bound, ControlFlow};
 use crate::machine::Machine;
 use crate::query::listing::text_bytes;
 use crate::query::name_range::NameRange;
-use crate::rules::freezes::FIRST_NAME;
 use crate::state::history::{ArchiveCursor, ChunkFilter, PastGrant};
 use crate::types::ids::{LockName, OF_FREEZE, Token};
 use crate::types::outcome::HOLDERS_SHOWN_MAX;
@@ -34,7 +33,11 @@ impl NameRange {
 
     /// Returns a cursor over all archived locks and freezes that may be in this scope.
     fn archive_cursor(&self) -> ArchiveCursor {
-        ArchiveCursor::new(alloc::vec![OF_FREEZE.into(), self.start().into()])
+        let cursor = ArchiveCursor::new(alloc::vec![OF_FREEZE.into(), self.start().into()]);
+        match self {
+            Self::Lock(name) => cursor.up_to(name.clone()),
+            Self::Prefix(_) => cursor,
+        }
     }
 }
 
@@ -177,14 +180,21 @@ impl Machine {
     fn search_archive(&self, search: &mut RecentSearch, at_most: usize) -> ControlFlow<()> {
         let RecentSearch { scope, archive, archived, grants_left, .. } = search;
         let progress = archive.scan(&self.history().archive, at_most, |grants| {
+            let mut effort = grants.len();
             for grant in grants.iter().filter(|grant| scope.concerns(&grant.name)) {
                 let wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
+                let is_too_old = archived.len() > *grants_left
+                    && archived.first_key_value().is_some_and(|(oldest, _)| wall_ms < oldest.0);
+                if is_too_old {
+                    continue;
+                }
+                effort = effort.saturating_add(COST_PER_COPY);
                 archived.insert((wall_ms, grant.token, grant.name.clone()), grant.clone());
                 if archived.len() > grants_left.saturating_add(1) {
                     archived.pop_first();
                 }
             }
-            grants.len().saturating_mul(COST_PER_COPY)
+            effort
         });
         if progress.is_continue() {
             return progress;
@@ -205,13 +215,11 @@ impl Machine {
     /// Adds the held grants in scope, up to an effort of about `at_most`.
     fn search_held(&self, search: &mut RecentSearch, at_most: usize) {
         let scope = search.scope.clone();
-        // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
-        let first = scope.start().max(FIRST_NAME);
         // Resume after the lock at which the previous call paused, if any.
         let after = search.lock.take();
         let start = match &after {
             Some(name) => Bound::Excluded(name.as_str()),
-            None => Bound::Included(first),
+            None => Bound::Included(scope.first_name()),
         };
 
         let mut effort = 0_usize;

@@ -18,13 +18,20 @@ pub(crate) struct ArchiveCursor {
     prefixes: Vec<String>,
     /// The lock at which the scan of that prefix continues.
     next: Option<LockName>,
+    /// If set, later names are omitted.
+    last: Option<LockName>,
 }
 
 impl ArchiveCursor {
     pub(crate) fn new(mut prefixes: Vec<String>) -> Self {
         prefixes.sort_unstable();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
-        Self { prefixes, next: None }
+        Self { prefixes, next: None, last: None }
+    }
+
+    /// Omits the names after `last`.
+    pub(crate) fn up_to(self, last: LockName) -> Self {
+        Self { last: Some(last), ..self }
     }
 
     /// Passes the entries of further locks to `visit`, which returns its effort, until that adds up
@@ -40,6 +47,9 @@ impl ArchiveCursor {
             let next = self.next.take();
             let locks = archive.iter_from(next.as_ref().map_or(prefix, LockName::as_str));
             for (name, grants) in locks.take_while(|(name, _)| name.as_str().starts_with(prefix)) {
+                if self.last.as_ref().is_some_and(|last| name > last) {
+                    break;
+                }
                 if effort >= at_most.max(1) {
                     self.next = Some(name.clone());
                     return ControlFlow::Continue(());
