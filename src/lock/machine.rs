@@ -42,6 +42,7 @@ use crate::state::dirty_rows::DirtyRows;
 use crate::state::history::{EndedGrants, EndedWaits};
 use crate::state::lease::{Lease, LeaseState, earlier};
 use crate::state::named_holder_table::NamedHolder;
+use crate::state::overview_index::LazyOverviewIndex;
 use crate::state::quota_usage::Accounts;
 use crate::state::session_table::Sessions;
 use crate::state::system_records::SystemRecords;
@@ -92,6 +93,7 @@ pub struct Machine {
     /// The subset of `pending_holders` in which a held lease has ended.
     vacated: BTreeSet<(HolderId, LockName)>,
     dirty: DirtyRows,
+    overview_index: LazyOverviewIndex,
 }
 
 /// The outcomes and events produced by applying one log entry.

@@ -1,5 +1,7 @@
 //! Read access to the state, for the rules, the queries and the snapshots.
 
+use core::cell::RefMut;
+
 use crate::machine::Machine;
 use crate::must_exist::MustExist;
 use crate::state::deadlines::Deadlines;
@@ -8,6 +10,7 @@ use crate::state::history::{EndedGrants, EndedWaits};
 use crate::state::lease::Lease;
 use crate::state::lock_table::LockTable;
 use crate::state::named_holder_table::{NamedHolder, NamedHolders};
+use crate::state::overview_index::OverviewIndex;
 use crate::state::quota_usage::Accounts;
 use crate::state::session_table::Sessions;
 use crate::state::system_records::SystemRecords;
@@ -62,6 +65,11 @@ impl Machine {
 
     pub(crate) fn ended_waits(&self) -> &EndedWaits {
         &self.ended_waits
+    }
+
+    /// Returns the index for one call of a query. No rule may read it, because it differs between nodes.
+    pub(crate) fn overview_index(&self) -> RefMut<'_, OverviewIndex> {
+        self.overview_index.open()
     }
 
     pub(crate) fn records(&self) -> &SystemRecords {

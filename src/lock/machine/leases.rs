@@ -36,6 +36,7 @@ impl Machine {
         if let Some(session_id) = lease.session_id() {
             self.sessions.join(session_id, lease_id);
         }
+        self.overview_index.record_change(&lease.name);
         let lease_slot = self.table.insert(lease_id, lease)?;
         self.deadlines.follow(&self.table.leases, lease_slot);
         Some(lease_slot)
@@ -55,6 +56,7 @@ impl Machine {
         self.dirty.leases.deleted(lease_slot, &lease_id);
         let account = self.discharge(&QuotaItem::Lease(lease_id));
         let lease = self.table.remove(lease_id, lease_slot).must_exist()?;
+        self.overview_index.record_change(&lease.name);
 
         if let Some(session_id) = lease.session_id() {
             self.sessions.leave(session_id, lease_id);
@@ -67,6 +69,7 @@ impl Machine {
         let Some(lease_slot) = self.table.leases.find(lease_id).must_exist() else { return };
         let Some(mut lease) = self.table.remove(lease_id, lease_slot).must_exist() else { return };
         change(&mut lease.lease);
+        self.overview_index.record_change(&lease.name);
 
         // The insert reuses the slot that the removal has freed, so the lease's entries in the
         // deadline heap and the dirty set stay valid.

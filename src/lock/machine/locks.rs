@@ -16,7 +16,11 @@ impl Machine {
     /// Finds a lock, or inserts an idle one. The caller must give a new lock some state, or pass it
     /// to [`Self::discard_if_new`].
     pub(crate) fn find_or_insert_lock(&mut self, name: &LockName) -> LockLookup {
-        self.table.locks.find_or_insert(name)
+        let lookup = self.table.locks.find_or_insert(name);
+        if lookup.is_new {
+            self.overview_index.record_change(name);
+        }
+        lookup
     }
 
     /// Undoes [`Self::find_or_insert_lock`] for a request that was rejected.
@@ -35,6 +39,7 @@ impl Machine {
 
         self.table.locks.remove(name);
         self.dirty.locks.deleted(lock_slot, name);
+        self.overview_index.record_change(name);
         true
     }
 
@@ -101,6 +106,7 @@ impl Machine {
             None => self.closed_count = self.closed_count.saturating_add(1),
         }
         self.deadlines.add(until, DeadlineKind::Lock(name.clone()));
+        self.overview_index.record_change(name);
         self.dirty.locks.changed(lock_slot, name);
     }
 
@@ -114,6 +120,7 @@ impl Machine {
             self.deadlines.remove(until, DeadlineKind::Lock(name.clone()));
             self.closed_count = self.closed_count.saturating_sub(1);
             self.discharge(&QuotaItem::Closed(name.clone()));
+            self.overview_index.record_change(name);
         }
         self.emit_for_lock(lock_slot, name, EventKind::Reopened { name: name.clone() }, ctx);
     }

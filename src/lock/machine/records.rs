@@ -5,7 +5,7 @@ use crate::machine::Machine;
 use crate::state::history::PastGrant;
 use crate::state::tombstone::Tombstone;
 use crate::types::command::RecordPrecondition;
-use crate::types::ids::{RecordKey, RecordValue};
+use crate::types::ids::{LockName, RecordKey, RecordValue};
 use crate::types::outcome::CommandResult;
 use crate::types::past_wait::PastWait;
 
@@ -20,7 +20,25 @@ impl Machine {
     #[inline]
     pub(crate) fn store_past_grant(&mut self, grant: PastGrant) {
         let rules = self.rules();
-        self.history.record(grant, self.token_last, rules, &self.limits, &mut self.dirty);
+        let mut on_evict = |name: &LockName| {
+            // The history of a freeze does not affect the locks that it has covered.
+            if name.frozen().is_none() {
+                self.overview_index.record_change(name);
+            }
+        };
+        self.history.record(
+            grant,
+            self.token_last,
+            rules,
+            &self.limits,
+            &mut self.dirty,
+            &mut on_evict,
+        );
+
+        // The index refers to grants by chunk numbers, which restart if the ring was empty.
+        if self.history.ring.len == 1 {
+            self.overview_index.discard();
+        }
     }
 
     /// Adds a wait that ended without a grant to the history.

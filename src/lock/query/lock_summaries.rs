@@ -1,19 +1,25 @@
 //! Summarizes each lock under a prefix in a few numbers, for the metrics of a team.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
+use alloc::vec;
 use alloc::vec::Vec;
-use core::cmp::Reverse;
 use core::mem::take;
 use core::ops::ControlFlow;
 
 use crate::machine::Machine;
-use crate::query::last_runs::{Run, RunsByLock};
+use crate::query::last_runs::Run;
 use crate::query::name_range::NameRange;
+use crate::query::overview_order::{SortColumn, SortOrder};
+use crate::query::ranking::OverviewParams;
+use crate::query::selection::Selection;
 use crate::state::lock_table::Lock;
+use crate::state::overview_index::RingRuns;
 use crate::types::feature_level::LEVEL_OF_FAILURE_REPORTS;
 use crate::types::ids::LockName;
 use crate::types::limits::count;
+
+/// The cost of finding and summarizing a lock, relative to visiting it in name order.
+const COST_PER_SUMMARY: usize = 8;
 
 /// The state of one lock, and its last runs. Times are wall-clock milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,16 +40,6 @@ pub struct LockSummary {
     pub success_wall_ms: Option<u64>,
 }
 
-impl LockSummary {
-    /// Returns the end of the last run, or the highest value if the lock is in use.
-    fn last_use_ms(&self) -> u64 {
-        if self.held_since_wall_ms.is_some() || self.waiter_count > 0 {
-            return u64::MAX;
-        }
-        self.last_run.as_ref().map_or(0, Run::wall_ms)
-    }
-}
-
 /// The result of a [`SummarySearch`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LockSummaries {
@@ -53,67 +49,66 @@ pub struct LockSummaries {
     pub is_truncated: bool,
 }
 
-/// The cursor of an incremental scan of the locks that are in the lock table or in the history.
+/// The cursor of an incremental search among the locks that are in the lock table or in the history.
 #[derive(Debug)]
 pub struct SummarySearch {
-    range: NameRange,
-    locks_max: usize,
-    runs: RunsByLock,
-    /// The last lock visited.
-    after: Option<LockName>,
-    /// The summaries so far, in the order in which they would be omitted.
-    kept: BTreeMap<(u64, Reverse<LockName>), LockSummary>,
-    is_truncated: bool,
+    selection: Selection,
+    locks: Vec<LockSummary>,
 }
 
 impl SummarySearch {
-    /// Starts a scan of the locks under `prefix`, whose runs are `runs`. Beyond `locks_max`, it omits
-    /// those that have been unused for the longest time.
-    pub fn new(prefix: String, runs: RunsByLock, locks_max: usize) -> Self {
-        let range = NameRange::Prefix(prefix);
-        Self { range, locks_max, runs, after: None, kept: BTreeMap::new(), is_truncated: false }
+    /// Starts a search of the locks under `prefix`. Beyond `locks_max`, it omits those that have been
+    /// unused for the longest time.
+    pub fn new(prefix: String, locks_max: usize) -> Self {
+        let params = OverviewParams {
+            order: SortOrder { column: SortColumn::LastUse, is_descending: true },
+            limit: locks_max,
+            includes_runs: true,
+            ..OverviewParams::default()
+        };
+        Self {
+            selection: Selection::new(vec![NameRange::Prefix(prefix)], params),
+            locks: Vec::new(),
+        }
     }
 }
 
 impl Machine {
-    /// Summarizes `at_most` more locks, or fewer if their holders have much metadata. Returns the
-    /// summaries once they are complete.
+    /// Continues the search, up to an effort of about `at_most` locks. Returns the summaries once
+    /// they are complete.
     pub fn search_summaries(
         &self,
         search: &mut SummarySearch,
         at_most: usize,
     ) -> ControlFlow<LockSummaries> {
-        let SummarySearch { range, locks_max, runs, after, kept, is_truncated } = search;
-        let previous = after.take();
-        let mut effort = 0_usize;
-        for (name, lock) in self.locks_in(range, previous.as_ref(), Some(runs)) {
-            let summary = self.summarize(name.clone(), lock, runs);
-            kept.insert((summary.last_use_ms(), Reverse(name.clone())), summary);
-            if kept.len() > *locks_max {
-                *is_truncated = true;
-                kept.pop_first();
-                // No further lock can displace those that are in use.
-                if kept
-                    .first_key_value()
-                    .is_none_or(|((last_use_ms, _), _)| *last_use_ms == u64::MAX)
-                {
-                    break;
-                }
-            }
+        let SummarySearch { selection, locks } = search;
+        let mut index = self.overview_index();
+        if self.select(selection, &mut index, at_most).is_continue() {
+            // The selection may have started again.
+            locks.clear();
+            return ControlFlow::Continue(());
+        }
 
-            effort = effort.saturating_add(self.failed_holder_cost(name, lock).max(1));
+        // The result is in name order, and the page is taken from its end.
+        if locks.is_empty() {
+            selection.page.sort_unstable_by(|one, other| other.cmp(one));
+        }
+        let mut effort = 0_usize;
+        while let Some(name) = selection.page.pop() {
+            let lock = self.locks().get(&name).unwrap_or(Lock::free());
+            let cost = COST_PER_SUMMARY.saturating_add(self.failed_holder_cost(&name, lock));
+            locks.push(self.summarize(name, lock, &index.runs));
+            effort = effort.saturating_add(cost);
             if effort >= at_most {
-                *after = Some(name.clone());
                 return ControlFlow::Continue(());
             }
         }
 
-        let mut locks: Vec<LockSummary> = take(kept).into_values().collect();
-        locks.sort_by_cached_key(|summary| summary.name.clone());
-        ControlFlow::Break(LockSummaries { locks, is_truncated: *is_truncated })
+        let is_truncated = selection.counts.match_count > count(selection.ranking.params.limit);
+        ControlFlow::Break(LockSummaries { locks: take(locks), is_truncated })
     }
 
-    fn summarize(&self, name: LockName, lock: &Lock, runs: &RunsByLock) -> LockSummary {
+    fn summarize(&self, name: LockName, lock: &Lock, runs: &RingRuns) -> LockSummary {
         let oldest_holder = self.table().holders(lock).next();
         let oldest_grant = oldest_holder.and_then(|(_, lease_id)| self.present_grant(lease_id));
         let failed_holder = self.failed_holder(&name, lock);
@@ -127,7 +122,7 @@ impl Machine {
             waiter_count: count(lock.queue.len()),
             is_frozen: self.table().is_frozen(&name, None),
             is_kept: failed_holder.as_ref().is_some_and(Run::keeps_lock),
-            last_run: failed_holder.or_else(|| self.last_ended_run(&name, runs)),
+            last_run: failed_holder.or_else(|| self.last_ended(&name, runs).cloned().map(Run)),
             success_wall_ms: success_wall_ms.filter(|_| knows_failures),
             name,
         }

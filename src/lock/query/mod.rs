@@ -1,7 +1,8 @@
 //! Read-only queries on the state machine.
 //!
-//! Queries take `&self` and never advance the lease clock. The view types are sent between nodes
-//! when a read is forwarded, so their fields and variants must not be reordered.
+//! Queries take `&self` and never advance the lease clock. They change only the overview index, which
+//! is local to a node. The view types are sent between nodes when a read is forwarded, so their
+//! fields and variants must not be reordered.
 //!
 //! This module has the point lookups: one lock, lease, session, token or system record. Views for
 //! other clients never include a lease id, because that id is the capability to renew and release.
@@ -29,13 +30,17 @@ pub mod exceeded_resource;
 pub mod history_search;
 pub mod last_runs;
 pub mod listing;
+mod lock_facts;
 pub mod lock_summaries;
+mod lock_visit;
 pub mod name_range;
 pub mod obstacles;
 pub mod overview;
 pub mod overview_order;
 pub mod past_waits;
+mod ranking;
 pub mod recent_grants;
+mod selection;
 pub mod utilization;
 
 use alloc::boxed::Box;

@@ -2,8 +2,8 @@
 
 use core::cmp::Reverse;
 
-use crate::query::last_runs::{Run, RunResult};
-use crate::state::lock_table::Lock;
+use crate::state::history::RunResult;
+use crate::state::overview_index::LockFacts;
 use crate::types::ids::LockName;
 use crate::types::time::LeaseTime;
 
@@ -22,6 +22,9 @@ pub enum SortColumn {
     QueueLength,
     /// The time of the last run.
     LastRun,
+    /// Like `LastRun`, but a lock with a holder or a waiter has the highest value, and a lock without
+    /// a run the lowest.
+    LastUse,
 }
 
 /// The order of an overview.
@@ -31,15 +34,6 @@ pub struct SortOrder {
     pub column: SortColumn,
     /// The highest value comes first.
     pub is_descending: bool,
-}
-
-/// What the orders need to know about a lock.
-pub(super) struct SortedLock<'a> {
-    pub(super) name: &'a LockName,
-    pub(super) lock: &'a Lock,
-    pub(super) waited_for_since: Option<LeaseTime>,
-    pub(super) held_since: Option<LeaseTime>,
-    pub(super) last_run: Option<&'a Run>,
 }
 
 /// The value of a lock in a column. Smaller values come first.
@@ -57,57 +51,60 @@ pub(super) enum Rank {
     Name(LockName),
 }
 
-/// The position of a lock in an overview. Smaller keys come first.
+/// The position of a lock in an overview, before ties are broken. Smaller positions come first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SortKey {
-    Ascending(Rank, LockName),
-    Descending(Reverse<Rank>, LockName),
+pub(super) enum Position {
+    Ascending(Rank),
+    Descending(Reverse<Rank>),
     /// The lock has no value in the column, and comes last in both directions.
-    Unranked(LockName),
+    Unranked,
 }
+
+/// A position, and the name that breaks ties.
+pub(super) type SortKey = (Position, LockName);
 
 impl SortOrder {
-    pub(super) fn key_of(self, sorted: &SortedLock<'_>) -> SortKey {
+    /// Returns the position of a lock. `last_run` is `None` if the overview ignores runs.
+    pub(super) fn position_of(
+        self,
+        name: &LockName,
+        facts: &LockFacts,
+        last_run: Option<RunResult>,
+    ) -> Position {
         let rank = match self.column {
-            SortColumn::Urgency => Some(urgency_of(sorted)),
-            SortColumn::Name => Some(Rank::Name(sorted.name.clone())),
-            SortColumn::Age => sorted.held_since.map(|since| Rank::HeldSince(Reverse(since))),
-            SortColumn::QueueLength => {
-                u64::try_from(sorted.lock.queue.len()).ok().map(Rank::Number)
+            SortColumn::Urgency => Some(urgency_of(facts, last_run)),
+            SortColumn::Name => Some(Rank::Name(name.clone())),
+            SortColumn::Age => {
+                facts.class.is_held.then_some(Rank::HeldSince(Reverse(facts.held_since)))
             }
-            SortColumn::LastRun => sorted.last_run.map(|run| Rank::Number(run.wall_ms())),
+            SortColumn::QueueLength => Some(Rank::Number(facts.queue_length)),
+            SortColumn::LastRun => last_run.map(|_| Rank::Number(facts.run_wall_ms)),
+            SortColumn::LastUse if facts.class.has_clients() => Some(Rank::Number(u64::MAX)),
+            SortColumn::LastUse => Some(Rank::Number(last_run.map_or(0, |_| facts.run_wall_ms))),
         };
 
-        let name = sorted.name.clone();
         match rank {
-            Some(rank) if self.is_descending => SortKey::Descending(Reverse(rank), name),
-            Some(rank) => SortKey::Ascending(rank, name),
-            None => SortKey::Unranked(name),
+            Some(rank) if self.is_descending => Position::Descending(Reverse(rank)),
+            Some(rank) => Position::Ascending(rank),
+            None => Position::Unranked,
         }
     }
 }
 
-impl SortKey {
-    pub(super) fn into_name(self) -> LockName {
-        match self {
-            Self::Ascending(_, name) | Self::Descending(_, name) | Self::Unranked(name) => name,
-        }
+fn urgency_of(facts: &LockFacts, last_run: Option<RunResult>) -> Rank {
+    if facts.class.has_waiters {
+        return Rank::WaitedForSince(facts.waited_for_since);
     }
-}
-
-fn urgency_of(sorted: &SortedLock<'_>) -> Rank {
-    if let Some(since) = sorted.waited_for_since {
-        return Rank::WaitedForSince(since);
-    }
-    if sorted.lock.extras().closed_until.is_some() {
+    if facts.class.is_delayed {
         return Rank::Closed;
     }
-    if !sorted.lock.holders.is_empty() {
+    if facts.class.is_held {
         return Rank::Held;
     }
-    match sorted.last_run {
-        Some(run) if run.result() == RunResult::Expired => Rank::ExpiredAt(Reverse(run.wall_ms())),
-        Some(run) if run.result().is_failure() => Rank::FailedAt(Reverse(run.wall_ms())),
-        run => Rank::FreeSince(Reverse(run.map(Run::wall_ms))),
+    match last_run {
+        Some(RunResult::Expired) => Rank::ExpiredAt(Reverse(facts.run_wall_ms)),
+        Some(result) if result.is_failure() => Rank::FailedAt(Reverse(facts.run_wall_ms)),
+        Some(_) => Rank::FreeSince(Reverse(Some(facts.run_wall_ms))),
+        None => Rank::FreeSince(Reverse(None)),
     }
 }

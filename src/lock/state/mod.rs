@@ -22,6 +22,8 @@
 //! - [`freeze_index`]: the freezes that cover a name.
 //! - [`tombstone_index`]: tombstones by lease or session id.
 //!
+//! The [`overview_index`] is built by the queries that use it.
+//!
 //! # Change tracking
 //!
 //! The state is stored as key-value rows ([`row_key`]). Every change to persisted data must mark
@@ -41,6 +43,7 @@ pub(crate) mod holder_set;
 pub(crate) mod lease;
 pub(crate) mod lock_table;
 pub(crate) mod named_holder_table;
+pub(crate) mod overview_index;
 pub(crate) mod queue;
 pub(crate) mod quota_usage;
 pub(crate) mod row_key;

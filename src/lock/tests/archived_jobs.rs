@@ -8,9 +8,7 @@ use oarlock_core::command::{
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason};
 use oarlock_core::limits::{HISTORY_MAX, Limits, TOMBSTONES_PER_CHUNK};
 use oarlock_core::machine::Machine;
-use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::lock_summaries::{LockSummary, SummarySearch};
-use oarlock_core::query::name_range::NameRange;
 use oarlock_core::snapshot::RowKey;
 use oarlock_core::time::{LeaseTime, LockDelay};
 
@@ -76,10 +74,7 @@ impl Cluster {
     }
 
     fn summaries(&self, prefix: &str) -> BTreeMap<String, LockSummary> {
-        let mut search = RunSearch::new(vec![NameRange::Prefix(prefix.to_owned())]);
-        let runs = self.machine.search_runs(&mut search, usize::MAX).break_value();
-        let runs = runs.expect("the search has no limit");
-        let mut search = SummarySearch::new(prefix.to_owned(), runs, usize::MAX);
+        let mut search = SummarySearch::new(prefix.to_owned(), usize::MAX);
         let summaries = self.machine.search_summaries(&mut search, usize::MAX).break_value();
         let locks = summaries.expect("the search has no limit").locks;
         locks.into_iter().map(|lock| (lock.name.to_string(), lock)).collect()
@@ -233,7 +228,7 @@ fn truncated_summaries_omit_free_locks_with_oldest_runs() {
     }
     cluster.flush_ring(8);
 
-    let mut search = SummarySearch::new("team/".to_owned(), RunsByLock::new(), 3);
+    let mut search = SummarySearch::new("team/".to_owned(), 3);
     let summaries = cluster.machine.search_summaries(&mut search, usize::MAX).break_value();
     let summaries = summaries.expect("the search has no limit");
     let names: Vec<&str> = summaries.locks.iter().map(|lock| lock.name.as_str()).collect();

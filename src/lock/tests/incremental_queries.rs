@@ -13,7 +13,6 @@ use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::KeyView;
 use oarlock_core::query::history_search::TokenSearch;
-use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::lock_summaries::SummarySearch;
 use oarlock_core::query::name_range::NameRange;
 use oarlock_core::query::overview::{OverviewParams, OverviewSearch};
@@ -59,7 +58,7 @@ fn crowded_lock() -> Machine {
 
 fn overview_of(find: &str) -> OverviewSearch {
     let params = OverviewParams { find: find.to_owned(), limit: 10, ..OverviewParams::default() };
-    OverviewSearch::new(vec![NameRange::Prefix(String::new())], params, RunsByLock::new())
+    OverviewSearch::new(vec![NameRange::Prefix(String::new())], params)
 }
 
 /// Runs a search in unlimited and in small steps. Returns the common result and the number of steps.
@@ -68,12 +67,15 @@ fn in_steps<S, T: Debug + PartialEq>(
     start: impl Fn() -> S,
     step: fn(&Machine, &mut S, usize) -> ControlFlow<T>,
 ) -> (T, usize) {
+    // Each search gets a copy, so that the second one does not find the index of the first.
+    let copy = machine.clone();
     let mut search = start();
-    let whole = (0..3).find_map(|_| step(machine, &mut search, usize::MAX).break_value());
+    let whole = (0..3).find_map(|_| step(&copy, &mut search, usize::MAX).break_value());
     let whole = whole.expect("each phase takes one call");
+    let copy = machine.clone();
     let mut search = start();
     for steps in 1..10_000 {
-        if let ControlFlow::Break(result) = step(machine, &mut search, 10) {
+        if let ControlFlow::Break(result) = step(&copy, &mut search, 10) {
             assert_eq!(result, whole);
             return (whole, steps);
         }
@@ -87,8 +89,8 @@ fn overview_pauses_within_a_crowded_lock() {
     for (find, match_count) in [("", 1), ("crowd client-300. client-600.", 1), ("client-601.", 0)] {
         let (overview, steps) = in_steps(&machine, || overview_of(find), Machine::search_overview);
         assert!(steps >= 30, "{steps} steps for `{find}`");
-        assert_eq!((overview.match_count, overview.waiter_count), (match_count, 300));
-        let (_, _, longest) = overview.longest_waiter.expect("a client waits");
+        assert_eq!((overview.counts.match_count, overview.counts.waiter_count), (match_count, 300));
+        let (_, _, longest) = overview.counts.longest_waiter.expect("a client waits");
         assert_eq!((longest.owner.as_str(), longest.position), ("Client-301.", 300));
     }
 }
@@ -102,7 +104,8 @@ fn overview_reports_a_waiter_although_the_oldest_left_during_a_pause() {
 
     release(&mut machine, 302);
     let overview = machine.search_overview(&mut search, usize::MAX).break_value();
-    let (_, _, longest) = overview.and_then(|all| all.longest_waiter).expect("a client waits");
+    let (_, _, longest) =
+        overview.and_then(|all| all.counts.longest_waiter).expect("a client waits");
     assert_eq!(longest.owner.as_str(), "Client-303.");
 }
 
@@ -115,25 +118,16 @@ fn searches_pause_within_the_archive() {
         release(&mut machine, number);
     }
 
-    let start = || RunSearch::new(vec![NameRange::Prefix("job-".to_owned())]);
-    let (runs, _) = in_steps(&machine, start, Machine::search_runs);
-
-    let start = || SummarySearch::new("job-".to_owned(), runs.clone(), 1_000);
+    let start = || SummarySearch::new("job-".to_owned(), 1_000);
     let (summaries, steps) = in_steps(&machine, start, Machine::search_summaries);
     assert_eq!(summaries.locks.iter().filter_map(|lock| lock.success_wall_ms).count(), 200);
     assert!(steps >= 20, "{steps} steps");
 
     let params = OverviewParams { includes_runs: true, limit: 5, ..OverviewParams::default() };
-    let start = || {
-        OverviewSearch::new(
-            vec![NameRange::Prefix("job-".to_owned())],
-            params.clone(),
-            runs.clone(),
-        )
-    };
+    let start = || OverviewSearch::new(vec![NameRange::Prefix("job-".to_owned())], params.clone());
     let (overview, steps) = in_steps(&machine, start, Machine::search_overview);
-    assert_eq!((overview.match_count, overview.last_runs.len()), (200, 5));
-    assert!(steps >= 20, "{steps} steps");
+    assert_eq!((overview.counts.match_count, overview.last_runs.len()), (200, 5));
+    assert!(steps >= 4, "{steps} steps");
 
     let start = || RecentSearch::new(NameRange::Prefix("job-".to_owned()), 0, 50, usize::MAX);
     let (recent, steps) = in_steps(&machine, start, Machine::search_recent);

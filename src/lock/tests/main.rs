@@ -9,6 +9,7 @@ mod generator;
 mod history_eviction;
 mod incremental_queries;
 mod log_oracle;
+mod overview_index;
 mod pagination;
 mod random_runs;
 mod restore;

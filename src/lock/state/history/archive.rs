@@ -80,15 +80,16 @@ impl Archive {
         }
     }
 
-    /// Archives or drops a grant that leaves the ring.
+    /// Archives or drops a grant that leaves the ring. Calls `on_evict` for each lock that it displaces.
     pub(super) fn take(
         &mut self,
         grant: PastGrant,
         context: ArchiveContext<'_>,
         dirty: &mut DirtyRows,
+        on_evict: &mut impl FnMut(&LockName),
     ) {
         if !context.rules.archives_last_runs() {
-            return self.take_below_level_9(grant, context, dirty);
+            return self.take_below_level_9(grant, context, dirty, on_evict);
         }
 
         if let Some(lock) = self.get_mut(&grant.name) {
@@ -111,6 +112,7 @@ impl Archive {
             && let Some(victim) = self.locks.victim().cloned()
         {
             self.evict(&victim, dirty);
+            on_evict(&victim);
         }
     }
 
@@ -184,6 +186,7 @@ impl Archive {
         grant: PastGrant,
         context: ArchiveContext<'_>,
         dirty: &mut DirtyRows,
+        on_evict: &mut impl FnMut(&LockName),
     ) {
         let ArchiveContext { token_last, rules, limits, .. } = context;
         let name = grant.name.clone();
@@ -191,6 +194,7 @@ impl Archive {
             if self.locks.len() >= limits.detailed_locks_max {
                 let Some(victim) = self.locks.victim_by_bits(&name).cloned() else { return };
                 self.evict(&victim, dirty);
+                on_evict(&victim);
             }
             return self.create(grant, token_last, dirty);
         };

@@ -83,7 +83,7 @@ fn bit_position(hash: u64) -> (usize, u64) {
 }
 
 /// Hashes a string, and calls `on_prefix` with the hash of each prefix that the filter stores.
-pub(super) fn hash(text: &str, mut on_prefix: impl FnMut(u64)) -> u64 {
+pub(crate) fn hash(text: &str, mut on_prefix: impl FnMut(u64)) -> u64 {
     // The empty prefix reports no hash, so it matches every chunk.
     let Some((first, rest)) = text.as_bytes().split_first() else { return 0 };
     let mut hash = mix(0, u32::from(*first));

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use self::archive::{Archive, ArchiveContext};
 pub(crate) use self::archive_cursor::ArchiveCursor;
 pub use self::archived_lock::ArchiveRow;
-pub(crate) use self::bloom::ChunkFilter;
+pub(crate) use self::bloom::{ChunkFilter, hash};
 pub use self::run_result::RunResult;
 pub(crate) use self::waits::EndedWaits;
 pub use self::waits::WaitsRow;
@@ -235,6 +235,12 @@ impl EndedGrants {
         self.ring_bytes == self.ring.chunks.iter().map(|chunk| bytes_of(chunk)).sum::<usize>()
     }
 
+    /// Returns a chunk of the ring, with its filter.
+    pub(crate) fn chunk(&self, number: u64) -> Option<(&ChunkFilter, &[PastGrant])> {
+        let offset = usize::try_from(number.checked_sub(self.ring.first)?).ok()?;
+        Some((self.filters.get(offset)?, self.ring.chunks.get(offset)?))
+    }
+
     /// Iterates backwards over the chunks before `end`, or over all chunks, with their numbers and
     /// filters.
     pub(crate) fn back_from(
@@ -281,7 +287,8 @@ impl EndedGrants {
     }
 
     /// Appends an ended grant. If the ring is full, its oldest chunk moves to the archive.
-    /// `token_last` is the cluster's highest token.
+    /// `token_last` is the cluster's highest token. `on_evict` is called for each lock that has a
+    /// grant leave the ring, or that leaves the archive.
     pub(crate) fn record(
         &mut self,
         grant: PastGrant,
@@ -289,16 +296,17 @@ impl EndedGrants {
         rules: Rules,
         limits: &Limits,
         dirty: &mut DirtyRows,
+        on_evict: &mut impl FnMut(&LockName),
     ) {
         let context = ArchiveContext { entering: &grant, token_last, rules, limits };
         while self.ring.len >= limits.history_max.max(1) {
-            self.evict_chunk(context, dirty);
+            self.evict_chunk(context, dirty, on_evict);
         }
         // Older feature levels do not limit the ring's bytes, so after an upgrade it may be far
         // above the limit. It shrinks by one chunk for each grant, so that no command takes long.
         self.ring_bytes = self.ring_bytes.saturating_add(grant.bytes());
         if rules.bounds_history_bytes() && self.ring_bytes > limits.history_bytes_max {
-            self.evict_chunk(context, dirty);
+            self.evict_chunk(context, dirty, on_evict);
         }
 
         let Self { ring, filters, archive, ring_bytes: _ } = self;
@@ -320,14 +328,20 @@ impl EndedGrants {
     }
 
     /// Moves the oldest chunk of the ring to the archive, or drops it at a level without one.
-    fn evict_chunk(&mut self, context: ArchiveContext<'_>, dirty: &mut DirtyRows) {
+    fn evict_chunk(
+        &mut self,
+        context: ArchiveContext<'_>,
+        dirty: &mut DirtyRows,
+        on_evict: &mut impl FnMut(&LockName),
+    ) {
         let Some(oldest) = self.ring.pop(RowKey::History, dirty) else { return };
         self.filters.pop_front();
         self.ring_bytes = self.ring_bytes.saturating_sub(bytes_of(&oldest));
 
-        if context.rules.archives_grants() {
-            for evicted in oldest {
-                self.archive.take(evicted, context, dirty);
+        for evicted in oldest {
+            on_evict(&evicted.name);
+            if context.rules.archives_grants() {
+                self.archive.take(evicted, context, dirty, on_evict);
             }
         }
     }

@@ -41,6 +41,11 @@ impl RunResult {
 }
 
 impl PastGrant {
+    /// Returns the wall-clock time of the end, or of the start if the grant is still held.
+    pub(crate) fn run_wall_ms(&self) -> u64 {
+        self.end.as_ref().map_or(self.granted_wall_ms, |end| end.wall_ms)
+    }
+
     /// The archive keeps the last success of each lock. Changing which grants succeed therefore needs
     /// a feature level.
     pub(crate) fn is_success(&self) -> bool {

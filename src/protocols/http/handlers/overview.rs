@@ -68,13 +68,13 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 
 fn translate_overview(overview: Overview, now: LeaseTime) -> wire::Overview {
     let mut body = wire::Overview {
-        held: overview.held_count,
-        queues: overview.queue_count,
-        waiting: overview.waiter_count,
-        found: overview.match_count,
+        held: overview.counts.held_count,
+        queues: overview.counts.queue_count,
+        waiting: overview.counts.waiter_count,
+        found: overview.counts.match_count,
         ..wire::Overview::default()
     };
-    if let Some((since, lock, waiter)) = overview.longest_waiter {
+    if let Some((since, lock, waiter)) = overview.counts.longest_waiter {
         let waiter = wire::Waiter { waiting_ms: now.ms_since(since), ..translate::waiter(&waiter) };
         body.longest = Some(wire::LongestWait::new(lock.to_string(), waiter));
     }

@@ -18,10 +18,9 @@ use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{Freeze, HOLDERS_SHOWN_MAX};
-use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::lock_summaries::{LockSummaries, SummarySearch};
 use oarlock_core::query::name_range::NameRange;
-use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch};
+use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch, StateFilter};
 use oarlock_core::query::recent_grants::{RecentGrants, RecentSearch};
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
 
@@ -31,7 +30,7 @@ use crate::gateway::work_pool::Work;
 use crate::identity::auth::name_pattern::VisibleNames;
 use crate::identity::auth::permission::{Action, Permission, Scope};
 use crate::identity::auth::route_actions;
-use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
+use crate::read::chunked::{GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
 use crate::read::queries::query_local;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
@@ -250,11 +249,7 @@ impl Service {
         let ranges = self.inspectable_names(caller, prefix)?.ranges;
 
         let work = self.work.start(caller, None)?;
-        let mut runs = RunsByLock::new();
-        if params.includes_runs {
-            runs = self.last_runs(&work, ranges.clone()).await;
-        }
-        let search = OverviewSearch::new(ranges, params, runs);
+        let search = OverviewSearch::new(ranges, params);
         let body = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
         Ok(RpcResponse { now: self.replicator.lease_now(), body })
     }
@@ -271,13 +266,27 @@ impl Service {
         self.prepare_fresh_read(context).await?;
 
         let work = self.work.start(&context.caller, None)?;
-        let runs = self.last_runs(&work, vec![NameRange::Prefix(prefix.to_owned())]).await;
-        let search = SummarySearch::new(prefix.to_owned(), runs, SUMMARIZED_LOCKS_MAX);
-        Ok(self.search(&work, search, CLIENTS_PER_CHUNK, Machine::search_summaries).await)
+        let search = SummarySearch::new(prefix.to_owned(), SUMMARIZED_LOCKS_MAX);
+        Ok(self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_summaries).await)
     }
 
-    async fn last_runs(&self, work: &Work<'_>, ranges: Vec<NameRange>) -> RunsByLock {
-        self.search(work, RunSearch::new(ranges), GRANTS_PER_CHUNK, Machine::search_runs).await
+    /// Counts the locks under a prefix that are held, waited for or delayed. The count is as recent
+    /// as a listing, and needs the same permission.
+    pub async fn count_locks_in_use(
+        &self,
+        context: &RequestContext,
+        prefix: &str,
+    ) -> Result<u64, ServiceError> {
+        // The leader authorizes this listing, and confirms its leadership for it.
+        self.send(context, typed::locks(prefix.to_owned(), None, 1)).await?;
+        self.catch_up_after_leader_read(context).await?;
+
+        let params =
+            OverviewParams { state: Some(StateFilter::InUse), ..OverviewParams::default() };
+        let search = OverviewSearch::new(vec![NameRange::Prefix(prefix.to_owned())], params);
+        let work = self.work.start_over_quota(&context.caller, None);
+        let overview = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
+        Ok(overview.counts.match_count)
     }
 
     /// Scans the local state in chunks. The work pool schedules each chunk, and charges it to the

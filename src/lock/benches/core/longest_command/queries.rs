@@ -26,7 +26,6 @@ use oarlock_core::machine::Machine;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind};
 use oarlock_core::outcome::{HOLDERS_SHOWN_MAX, Outcome};
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
-use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::lock_summaries::SummarySearch;
 use oarlock_core::query::name_range::NameRange;
@@ -384,10 +383,8 @@ impl Bench {
         let recent = RecentSearch::new(NameRange::Prefix(prefix.into()), 0, 10_000, 8 << 20);
         self.search("query recent grants", recent, ITEMS_PER_CHUNK, Machine::search_recent);
 
-        let search = RunSearch::new(vec![NameRange::Prefix(prefix.into())]);
-        let runs = self.search("query last runs", search, ITEMS_PER_CHUNK, Machine::search_runs);
-        let summaries = SummarySearch::new(prefix.into(), runs.clone(), SUMMARIES_MAX);
-        self.search("query summaries", summaries, CLIENTS_PER_CHUNK, Machine::search_summaries);
+        let summaries = SummarySearch::new(prefix.into(), SUMMARIES_MAX);
+        self.search("query summaries", summaries, ITEMS_PER_CHUNK, Machine::search_summaries);
 
         let page = OverviewParams { skip: 100_000, limit: PAGE_MAX, ..OverviewParams::default() };
         let frozen = OverviewParams { state: Some(StateFilter::Frozen), skip: 0, ..page.clone() };
@@ -395,8 +392,7 @@ impl Bench {
         let words =
             OverviewParams { find: "äa äb äc äd äe äf äg äh".into(), ..with_runs.clone() };
         for params in [page, frozen, with_runs, words] {
-            let runs = if params.includes_runs { runs.clone() } else { RunsByLock::new() };
-            let search = OverviewSearch::new(vec![NameRange::Prefix(prefix.into())], params, runs);
+            let search = OverviewSearch::new(vec![NameRange::Prefix(prefix.into())], params);
             self.search("query an overview", search, ITEMS_PER_CHUNK, Machine::search_overview);
         }
     }
