@@ -291,7 +291,7 @@ async fn scan_cursor_of_another_process_is_rejected() {
     let mut cursors = Vec::new();
     for node in [&first, &second] {
         let mut client = node.connect();
-        client.send(b"scan 0 match none\r\nquit\r\n").await;
+        client.send(b"scan 0 match *none\r\nquit\r\n").await;
         cursors.push(
             client
                 .read_until_closed()
@@ -304,6 +304,14 @@ async fn scan_cursor_of_another_process_is_rejected() {
     }
     let reply = second.connect().call(&["scan", &cursors[0]]).await;
     assert!(reply.starts_with("-ERR invalid cursor"), "{cursors:?}: {reply}");
+
+    // With a literal prefix, one call suffices for the last key.
+    let last_key = "*2\r\n$1\r\n0\r\n*1\r\n$5\r\nk9999\r\n";
+    first.connect().assert_replies("scan 0 match k9999*\r\n", last_key).await;
+    first
+        .connect()
+        .assert_replies("dbsize\r\ndel k1\r\ndbsize\r\n", ":10500\r\n:1\r\n:10499\r\n")
+        .await;
 }
 
 #[tokio::test(start_paused = true)]

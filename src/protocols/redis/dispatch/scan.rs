@@ -264,11 +264,11 @@ async fn scan(session: &Session, cursor: &[u8], options: &[Bytes]) -> CommandRes
         after = Some(last_name);
     }
 
-    let prefix = prefix(session.info.database);
+    let prefix = narrow_prefix(session.info.database, &pattern);
     let mut keys = Vec::new();
     let mut examined = 0;
     loop {
-        let page = page(session, prefix, after.as_ref(), type_filter).await?;
+        let page = page(session, &prefix, after.as_ref(), type_filter).await?;
         examined += page.examined;
         keys.extend(matching_keys(session, page.names, &pattern).await?);
 
@@ -289,16 +289,8 @@ async fn scan(session: &Session, cursor: &[u8], options: &[Bytes]) -> CommandRes
 
 async fn size(session: &Session) -> CommandResult {
     let prefix = prefix(session.info.database);
-    let mut count = 0;
-    let mut after = None;
-    loop {
-        let page = page(session, prefix, after.as_ref(), None).await?;
-        count += page.names.len();
-        match page.next {
-            Some(next) => after = Some(next),
-            None => return Ok(Reply::count(count)),
-        }
-    }
+    let count = session.shared.service.count_locks_in_use(&session.request, prefix).await?;
+    Ok(Reply::count(usize::try_from(count).unwrap_or(usize::MAX)))
 }
 
 /// Returns true for valid options of a flush command: none, SYNC or ASYNC.
@@ -345,21 +337,24 @@ pub(crate) async fn flush(session: &Session, prefix: &str) -> CommandResult {
 /// Returns a literal prefix of `pattern` that the lock name of every matching key starts with, to
 /// narrow the scan.
 ///
-/// It stops at the first character that might be escaped in a name. It also stops at a slash that
-/// follows an empty segment, because names encode an empty segment as `%`.
+/// It stops at the first character that might be escaped in a name, which includes a dot in a segment
+/// of up to two bytes. It also stops at an empty segment, because names encode that as `%`.
 fn literal_prefix(pattern: &[u8]) -> &str {
-    let mut length = 0;
-    let mut is_segment_empty = true;
-    for &byte in pattern {
-        let is_plain = byte.is_ascii_alphanumeric() || b":-_".contains(&byte);
-        let ends_segment = byte == b'/' && !is_segment_empty;
-        if !is_plain && !ends_segment {
-            break;
+    let is_plain = |byte: &&u8| byte.is_ascii_graphic() && !b"*?[\\%".contains(byte);
+    let literal = &pattern[..pattern.iter().take_while(is_plain).count()];
+    let literal = std::str::from_utf8(literal).unwrap_or_default();
+
+    let mut segment_start = 0;
+    for segment in literal.split('/') {
+        if segment.is_empty() {
+            return &literal[..segment_start];
         }
-        is_segment_empty = ends_segment;
-        length += 1;
+        if let Some(dot) = segment.find('.').filter(|_| segment.len() <= 2) {
+            return &literal[..segment_start + dot];
+        }
+        segment_start += segment.len() + 1;
     }
-    std::str::from_utf8(&pattern[..length]).unwrap_or_default()
+    literal
 }
 
 #[cfg(test)]
@@ -369,7 +364,10 @@ mod tests {
     #[test]
     fn literal_prefix_stops_before_escaped_characters() {
         assert_eq!(literal_prefix(b"gitops:lock:*"), "gitops:lock:");
-        assert_eq!(literal_prefix(b"lock.a.*"), "lock");
+        assert_eq!(literal_prefix(b"lock.a.*"), "lock.a.");
+        assert_eq!(literal_prefix(b"{user@eu}|1 *"), "{user@eu}|1");
+        assert_eq!(literal_prefix(b"app/a.*"), "app/a");
+        assert_eq!(literal_prefix(b"100%*"), "100");
         assert_eq!(literal_prefix(b"app/*"), "app/");
         assert_eq!(literal_prefix(b"app/jobs/n?"), "app/jobs/n");
         assert_eq!(
@@ -379,5 +377,19 @@ mod tests {
         );
         assert_eq!(literal_prefix(b"/app*"), "");
         assert_eq!(literal_prefix(b"*"), "");
+    }
+
+    #[test]
+    fn name_of_key_starts_with_literal_prefix_of_each_of_its_beginnings() {
+        let bytes = b"a./% {";
+        for number in 0..bytes.len().pow(5) {
+            let key =
+                [0, 1, 2, 3, 4].map(|place| bytes[number / bytes.len().pow(place) % bytes.len()]);
+            let name = names::from_key(prefix(0), &key).expect("the key maps to a name");
+            for length in 0..=key.len() {
+                let pattern = [&key[..length], b"*"].concat();
+                assert!(name.as_str().starts_with(&narrow_prefix(0, &pattern)), "{name} {length}");
+            }
+        }
     }
 }
