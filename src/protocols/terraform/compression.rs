@@ -78,20 +78,30 @@ impl Compressor {
     }
 }
 
+/// The sizes and the checksum of a state, which are not stored.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct StateDigest {
+    pub(super) state_bytes: usize,
+    pub(super) compressed_bytes: usize,
+    /// The CRC-32 of the uncompressed state.
+    pub(super) crc: u32,
+}
+
 /// A state that is being decompressed, chunk by chunk.
 pub(super) struct Decompressor {
     /// About 43 KiB of tables and history.
     inflater: Box<InflateState>,
     /// The current chunk, and the number of its bytes that were consumed.
     input: Option<(Payload, usize)>,
-    state_bytes: usize,
+    /// Of the part that has been decompressed.
+    pub(super) digest: StateDigest,
     is_finished: bool,
 }
 
 impl Decompressor {
     pub(super) fn new() -> Self {
         let inflater = InflateState::new_boxed(DataFormat::Zlib);
-        Self { inflater, input: None, state_bytes: 0, is_finished: false }
+        Self { inflater, input: None, digest: StateDigest::default(), is_finished: false }
     }
 
     pub(super) fn needs_chunk(&self) -> bool {
@@ -114,7 +124,11 @@ impl Decompressor {
         let input = unconsumed(self.input.as_ref());
         let result = inflate(&mut self.inflater, input, &mut output, MZFlush::None);
         output.truncate(result.bytes_written);
-        self.state_bytes += result.bytes_written;
+        self.digest.state_bytes += result.bytes_written;
+        self.digest.compressed_bytes += result.bytes_consumed;
+        let mut crc = crc32fast::Hasher::new_with_initial(self.digest.crc);
+        crc.update(&output);
+        self.digest.crc = crc.finalize();
         if let Some((_, consumed_bytes)) = &mut self.input {
             *consumed_bytes += result.bytes_consumed;
         }
@@ -125,7 +139,7 @@ impl Decompressor {
         let is_valid = self.is_finished || (result.status == Ok(MZStatus::Ok) && has_progressed);
 
         // A small input can expand to any size, but no stored state is this large.
-        (is_valid && self.state_bytes <= STATE_BYTES_MAX).then_some(output)
+        (is_valid && self.digest.state_bytes <= STATE_BYTES_MAX).then_some(output)
     }
 }
 

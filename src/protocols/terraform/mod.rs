@@ -3,7 +3,7 @@
 //!  routes ─┬─> error       error responses
 //!          ├─> lock_info   the JSON that describes a lock's holder
 //!          ├─> upload      receives a state within the node's memory  ─> compression
-//!          ├─> download    streams a state to its reader              ─> compression, versions
+//!          ├─> download    streams a state to its reader              ─> compression, versions, content_coding
 //!          ├─> late_write  stores the state of a client that has died ─> serial
 //!          └─> states      the transactions on locks and states       ─> chunks, chunk_window
 //! ```
@@ -25,6 +25,7 @@
 mod chunk_window;
 mod chunks;
 mod compression;
+mod content_coding;
 mod download;
 mod error;
 mod late_write;

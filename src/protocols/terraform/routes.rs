@@ -16,6 +16,7 @@ use oarlock_service::identity::accounts::Resource;
 use percent_encoding::percent_decode_str;
 
 use super::compression::STATE_BYTES_MAX;
+use super::content_coding::ContentCoding;
 use super::download::StateReader;
 use super::error::TerraformError;
 use super::late_write::LateWrite;
@@ -97,7 +98,9 @@ impl Terraform {
                 backend.lock(&lock_info, holder.as_ref()).await?;
             }
             StateAction::Unlock => unlock(&backend, body).await?,
-            StateAction::Read => return read(&backend).await,
+            StateAction::Read => {
+                return read(&backend, ContentCoding::preferred_by(&parts.headers)).await;
+            }
             StateAction::Write => {
                 // Like an unlock, a write under a lock continues running work, which even an
                 // expired JWT may do. Such a JWT gets no context if its lock is free, and
@@ -192,7 +195,7 @@ async fn unlock(backend: &Backend<'_>, body: Body) -> Result<(), TerraformError>
     backend.with_request(&context.detached()).unlock(Some(&id)).await
 }
 
-async fn read(backend: &Backend<'_>) -> Result<Response, TerraformError> {
+async fn read(backend: &Backend<'_>, coding: ContentCoding) -> Result<Response, TerraformError> {
     let Backend { service, request, .. } = backend;
     request.caller.check_cpu()?;
 
@@ -201,7 +204,7 @@ async fn read(backend: &Backend<'_>) -> Result<Response, TerraformError> {
     let context = backend.read_context().await?;
     let respond = |version| async {
         request.caller.require_current()?;
-        StateReader::new(service, &context, version).into_response().await
+        StateReader::new(service, &context, version).into_response(coding).await
     };
     let response = backend.with_request(&context).read(respond).await?;
     Ok(response.unwrap_or_else(|| StatusCode::NO_CONTENT.into_response()))

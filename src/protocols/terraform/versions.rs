@@ -24,6 +24,8 @@ use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed;
 use tokio::sync::{Mutex as FifoMutex, OnceCell};
 
+use super::compression::StateDigest;
+
 /// 32 MiB, which are four states of the largest size.
 pub(super) const RETAINED_CHUNKS_MAX: usize = 512;
 /// Limits each read at the leader to 1 MiB.
@@ -42,8 +44,8 @@ pub(super) struct Version {
     retained: Mutex<Vec<Option<Payload>>>,
     /// Held during a lookup of chunks, so that many readers do not each fetch them from the leader.
     lookup_mutex: FifoMutex<()>,
-    /// The uncompressed size, which the first reader determines.
-    pub(super) state_bytes: OnceCell<usize>,
+    /// Determined by the first reader.
+    pub(super) digest: OnceCell<StateDigest>,
 }
 
 impl RetainedVersions {
@@ -93,7 +95,7 @@ impl Version {
             names,
             retained: Mutex::new(retained),
             lookup_mutex: FifoMutex::default(),
-            state_bytes: OnceCell::new(),
+            digest: OnceCell::new(),
         })
     }
 

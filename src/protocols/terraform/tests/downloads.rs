@@ -83,6 +83,37 @@ async fn large_state_is_streamed_with_its_length() {
 }
 
 #[tokio::test]
+async fn state_is_sent_compressed_if_client_accepts_that() {
+    let node = node();
+    let read = async |coding: &str| {
+        let request = HttpRequest::builder().uri(NAME).header("accept-encoding", coding);
+        let request = request.body(Body::empty()).expect("the request is valid");
+        let (head, body) = node.0.handle(Ok(RequestContext::default()), request).await.into_parts();
+        let (bytes, is_complete) = read_rest(body.into_data_stream()).await;
+        assert!(is_complete);
+        assert_eq!(head.headers["content-length"], bytes.len().to_string());
+        assert_eq!(head.headers["content-encoding"], coding);
+        assert_eq!(head.headers["vary"], "accept-encoding");
+        bytes
+    };
+
+    // For some of these sizes, the trailer of zlib spans two chunks.
+    let sizes = (PAYLOAD_BYTES_MAX - 24..PAYLOAD_BYTES_MAX - 4).step_by(2).chain([0, 9, 200_000]);
+    for (id, size) in sizes.enumerate() {
+        let state: Vec<u8> = (0..=u8::MAX).cycle().take(size).collect();
+        node.store_chunks(id, &[zlib(&state), vec![0; id % 2 * 9]].concat()).await;
+        assert!(read("deflate").await == zlib(&state), "{size} bytes");
+
+        let gzip = read("gzip").await;
+        let (data, trailer) = gzip[10..].split_at(gzip.len() - 18);
+        let size_field = u32::try_from(size).expect("the size fits").to_le_bytes();
+        assert_eq!(gzip[..4], [0x1f, 0x8b, 8, 0]);
+        assert_eq!(trailer, [crc32fast::hash(&state).to_le_bytes(), size_field].concat());
+        assert!(data == &zlib(&state)[2..][..data.len()] && data.len() + 6 == zlib(&state).len());
+    }
+}
+
+#[tokio::test]
 async fn reader_gets_whole_version_although_state_is_replaced() {
     let node = node();
     let (old, new) = (noise(300_000), noise(200_000));
