@@ -45,6 +45,7 @@ use crate::http::app::App;
 use crate::http::cluster_id::ClusterCheck;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::json_response::JsonResponse;
+use crate::http::wire::problems;
 use crate::net::protocol::Peer;
 use crate::net::timeouts::TimeoutStream;
 
@@ -52,6 +53,8 @@ use crate::net::timeouts::TimeoutStream;
 const UPGRADE_HEAD: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\
     oarlock-call: numbered\r\n";
+const PAUSED: &str = "this node was paused or had no CPU time while the request was waiting, and has \
+                      not applied it; retry, and check the load of the node's host";
 /// Maximum number of unnumbered requests in flight. Further requests stay in the socket buffer.
 const ORDERED_MAX: usize = 256;
 /// Maximum number of numbered requests in flight. The limit is higher, because these requests may
@@ -436,7 +439,13 @@ async fn handle(
 
     match result {
         Ok(response) => Response { number, result: Ok(response) },
-        Err(error) => {
+        Err(mut error) => {
+            // The service reports a cancelled request as a missing leader. A client that still reads
+            // gets that only from the context for requests after a pause.
+            if app.request.is_cancelled() && error.problem().kind == problems::NO_LEADER.name {
+                error = problems::NO_LEADER.error(PAUSED);
+            }
+
             let mut encoded = Vec::new();
             // Other requests share the connection, so only the error itself may announce a close.
             let must_close = false;

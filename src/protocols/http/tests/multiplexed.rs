@@ -272,3 +272,20 @@ async fn named_holder_waits_only_in_background_on_unnumbered_request() {
     assert_eq!(statuses, [202, 409]);
     assert_eq!(server.node.get("/v1/locks/a").await.ok()["queue_length"], 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn multiplexed_request_rejected_after_pause_names_the_pause() {
+    let node = Node::new();
+    let service = Arc::clone(&node.service);
+    tokio::spawn(async move { service.watch_pauses().await });
+    let mut client = node.connect();
+    upgrade(&mut client).await;
+    sleep(Duration::from_secs(1)).await;
+
+    let acquire = post("/v1/locks/a", TAKE);
+    client.write_all(acquire.as_bytes()).await.expect("the write succeeds");
+    tokio::time::advance(Duration::from_secs(3)).await;
+    let (status, problem) = read_responses(&mut client, 1).await.remove(0);
+    assert_eq!(status, 503);
+    assert!(problem.contains("this node was paused"), "{problem}");
+}
