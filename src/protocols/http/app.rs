@@ -9,6 +9,7 @@ use oarlock_service::gateway::forwarding::batching::CommandBatch;
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::traces::RequestTracer;
 
+use super::frame_cache::FrameCache;
 use crate::net::csrf::TrustedHosts;
 use crate::net::disconnect::Client;
 use crate::net::protocol::Peer;
@@ -42,6 +43,7 @@ pub struct App {
     pub(super) is_multiplexed: bool,
     /// If set, commands are added to this batch instead of being proposed one by one.
     pub(super) batch: Option<Arc<CommandBatch>>,
+    pub(super) watch_frames: Arc<FrameCache>,
 }
 
 impl App {
@@ -58,6 +60,7 @@ impl App {
             tracer: RequestTracer::default(),
             is_multiplexed: false,
             batch: None,
+            watch_frames: Arc::default(),
         }
     }
 

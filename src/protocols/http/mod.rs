@@ -42,6 +42,7 @@ mod auth;
 mod cluster_id;
 mod connection;
 mod error_context;
+mod frame_cache;
 mod handlers;
 mod methods;
 mod mounts;

@@ -227,10 +227,10 @@ impl Watch {
 
     fn enqueue(&mut self, unread: &UnreadEvents) {
         for event in unread.events() {
-            if let Some(wire_event) = watch_event(event, &self.ranges) {
-                let id = wire_event.revision.to_string();
-                let timed = TimedEvent::new(&wire_event, event);
-                self.frames.push_back(sse::event(&wire_event.kind, Some(&id), &timed));
+            let Some(name) = watched_lock(&event.kind) else { continue };
+            if self.ranges.iter().any(|range| range.concerns(name)) {
+                let frame = self.app.watch_frames.get_or_encode(event.revision.0, || encode(event));
+                self.frames.extend(frame);
             }
         }
     }
@@ -266,13 +266,17 @@ impl Watch {
     }
 }
 
-/// Converts an event to its wire form. Returns `None` if it does not refer to a watched lock. For a
+/// Encodes an event. All watchers share the frame, so it must not depend on the caller.
+fn encode(event: &Event) -> Option<Bytes> {
+    let wire_event = watch_event(event)?;
+    let id = wire_event.revision.to_string();
+    Some(sse::event(&wire_event.kind, Some(&id), &TimedEvent::new(&wire_event, event)))
+}
+
+/// Converts an event to its wire form. Returns `None` if it is not reported to watchers. For a
 /// freeze, `lock` is the frozen name or prefix.
-fn watch_event(event: &Event, ranges: &[NameRange]) -> Option<WatchEvent> {
+fn watch_event(event: &Event) -> Option<WatchEvent> {
     let name = watched_lock(&event.kind)?;
-    if !ranges.iter().any(|range| range.concerns(name)) {
-        return None;
-    }
 
     // A freeze is stored as a lease on a special lock name, so it has the events of a lease.
     let is_freeze = name.frozen().is_some();
