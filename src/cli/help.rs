@@ -203,7 +203,7 @@ pub(super) fn options(root: &Command) -> StyledStr {
         .render_long_help()
 }
 
-fn with_aliases(parent: Command) -> Command {
+pub(super) fn with_aliases(parent: Command) -> Command {
     parent.mut_subcommands(|command| {
         let aliases = match ALIASES.iter().find(|(name, _)| *name == command.get_name()) {
             Some((_, aliases)) => *aliases,

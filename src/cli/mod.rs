@@ -56,7 +56,7 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args as _, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use oarlock_text::jwt;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -232,8 +232,30 @@ pub fn main() -> ExitCode {
 }
 
 fn parse(arguments: &[OsString]) -> Result<Arguments, clap::Error> {
-    let matches = help::human_readable(Arguments::command()).try_get_matches_from(arguments)?;
+    if let Some(parsed) = parse_run(arguments) {
+        return Ok(parsed);
+    }
+
+    // Laying out the help pages takes several times as long as everything else in a short command. They
+    // do not change which arguments are valid, so only a request for help or an error needs them.
+    let matches = match help::with_aliases(Arguments::command()).try_get_matches_from(arguments) {
+        Err(error) if error.kind() != ErrorKind::DisplayVersion => {
+            help::human_readable(Arguments::command()).try_get_matches_from(arguments)?
+        }
+        result => result?,
+    };
     Arguments::from_arg_matches(&matches)
+}
+
+/// Parses a valid command line of `oarlock run` or of one of its helper processes, without defining the
+/// options of all other commands. Each job starts up to four of these processes.
+fn parse_run(arguments: &[OsString]) -> Option<Arguments> {
+    let command = match arguments.get(1)?.to_str()? {
+        "run" => run::RunArgs::augment_args(Command::new("run")),
+        name => Command::new(run::HELPER_NAMES.into_iter().find(|helper| *helper == name)?),
+    };
+    let root = GlobalArgs::augment_args(Command::new("oarlock")).subcommand(command);
+    Arguments::from_arg_matches(&root.try_get_matches_from(arguments).ok()?).ok()
 }
 
 /// Prints a clap error, which may also be a requested help page. With `--output json`, a usage
@@ -518,5 +540,30 @@ pub(crate) async fn stop_signal() {
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortcut_for_run_parses_like_the_whole_definition() {
+        for (line, is_valid_run) in [
+            ("run a b --ttl 5s -o json --endpoint x:1 -- sh -c true", true),
+            ("run a --ci --wait 0 -- true --help", true),
+            ("run-guard", true),
+            ("run-witness", true),
+            ("run-start", true),
+            ("run --help", false),
+            ("run a --ttl soon -- true", false),
+            ("run-guard a", false),
+            ("list", false),
+        ] {
+            let words: Vec<_> = format!("oarlock {line}").split(' ').map(OsString::from).collect();
+            let whole = Arguments::try_parse_from(&words).ok().filter(|_| is_valid_run);
+            assert_eq!(whole.is_some(), is_valid_run, "{line}");
+            assert_eq!(format!("{:?}", parse_run(&words)), format!("{whole:?}"), "{line}");
+        }
     }
 }

@@ -71,6 +71,11 @@ pub trait Platform {
     /// Lists all processes. The list is empty if the system cannot provide one.
     fn processes(&self) -> Vec<Process>;
 
+    /// Whether [`Self::processes`] returns any.
+    fn can_list_processes(&self) -> bool {
+        !self.processes().is_empty()
+    }
+
     /// Whether [`Self::processes`] may omit some. On Linux, the mount option `hidepid` and systemd's
     /// `ProtectProc` hide those that this process may not trace, such as a program with a file capability.
     fn may_hide_processes(&self) -> bool;

@@ -10,6 +10,9 @@ use crate::cli::run::terminal::SIGNAL_FORWARDER;
 /// survives `killall -9 oarlock` and `pkill -9 -f 'oarlock run'`, and can terminate the command.
 pub(super) const WATCHDOG_NAME: &str = "run-guard";
 pub(super) const WITNESS_NAME: &str = "run-witness";
+pub(super) const STARTER_NAME: &str = "run-start";
+/// The hidden commands that `oarlock run` starts.
+pub(in crate::cli) const HELPER_NAMES: [&str; 3] = [WATCHDOG_NAME, WITNESS_NAME, STARTER_NAME];
 
 /// The id and the [start time](Process::start) of a process.
 pub(super) type MemberId = (i32, String);

@@ -100,6 +100,7 @@ use finish::{end_after_at_least, exit_status, release};
 use freeze::RunFreezeArgs;
 use give_way::GiveWayArgs;
 use keep::OnFailureArgs;
+pub(super) use member::HELPER_NAMES;
 use probe_server::ProbeArgs;
 use retry::Retrier;
 use setup::RunSetup;

@@ -41,18 +41,23 @@ pub(super) type ForeignProcesses = Vec<String>;
 
 /// The processes that exist before the command starts.
 pub(super) struct EarlierProcesses {
-    /// Empty if the system cannot list its processes.
-    pub(super) listed: Vec<Process>,
+    pub(super) can_be_listed: bool,
+    /// Only the children of this process matter, so the list is empty if it has none.
+    listed: Vec<Process>,
     has_children: bool,
 }
 
 impl EarlierProcesses {
     pub(super) fn scan() -> Self {
-        Self { listed: platform().processes(), has_children: has_child(WaitId::All) }
+        // On a host with hundreds of processes, listing them would cost more than the rest of a run.
+        let has_children = has_child(WaitId::All);
+        let listed = if has_children { platform().processes() } else { Vec::new() };
+        let can_be_listed = !listed.is_empty() || platform().can_list_processes();
+        Self { can_be_listed, listed, has_children }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        is_complete(&self.listed)
+        self.can_be_listed && !platform().may_hide_processes()
     }
 }
 
@@ -619,7 +624,7 @@ mod tests {
     fn process_tree_lists_parents_first_and_skips_excluded() {
         let earlier = table(&[(6, ROOT, 6)]);
         let all = table(&[(2, 4, 2), (3, ROOT, 3), (4, 3, 3), (5, 9, 5), (6, ROOT, 6), (7, 6, 6)]);
-        let earlier = EarlierProcesses { listed: earlier, has_children: true };
+        let earlier = EarlierProcesses { can_be_listed: true, listed: earlier, has_children: true };
         assert_eq!(member_ids(&tree().excluding(&earlier), &all), [3, 4, 2]);
     }
 

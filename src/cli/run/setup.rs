@@ -42,9 +42,9 @@ impl RunSetup {
         platform().adopt_orphans();
 
         // Children that this process already has, as after an `exec` by a shell, do not belong to
-        // the command. An empty list means that listing failed.
+        // the command.
         let earlier_processes = EarlierProcesses::scan();
-        if earlier_processes.listed.is_empty() {
+        if !earlier_processes.can_be_listed {
             if !platform().is_linux() {
                 return Err(CliError::node(
                     "cannot list processes with /bin/ps, so the command could not be supervised",

@@ -13,9 +13,8 @@ use rustix::process::Pid;
 
 use crate::cli::CliError;
 use crate::cli::run::ipc::{HelperProcess, Start, connect_to_parent};
+use crate::cli::run::member::STARTER_NAME;
 use crate::cli::run::program;
-
-const STARTER_NAME: &str = "run-start";
 
 /// The watchdog's handle of a starter. If it is dropped, the command does not run.
 pub(super) struct Starter(HelperProcess);

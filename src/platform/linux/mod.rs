@@ -55,7 +55,11 @@ impl Platform for Linux {
     }
 
     fn processes(&self) -> Vec<Process> {
-        processes::list()
+        processes::iter().collect()
+    }
+
+    fn can_list_processes(&self) -> bool {
+        processes::iter().next().is_some()
     }
 
     fn may_hide_processes(&self) -> bool {

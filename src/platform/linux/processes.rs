@@ -14,16 +14,15 @@ use crate::{PipeId, Process, ProcessHandle, SignalSet, Usage};
 /// Length of a clock tick in `/proc/PID/stat`, the same on every Linux machine.
 const TICK_MS: u64 = 10;
 
-pub(super) fn list() -> Vec<Process> {
+pub(super) fn iter() -> impl Iterator<Item = Process> {
     // A `/proc` of another PID namespace has other ids, so signals would miss their processes.
     let own_entry = fs::read_link("/proc/self").unwrap_or_default();
-    if own_entry.to_str() != Some(&std::process::id().to_string()) {
-        return Vec::new();
-    }
+    let is_own_namespace = own_entry.to_str() == Some(&std::process::id().to_string());
 
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let directory = fs::read_dir("/proc").ok().filter(|_| is_own_namespace);
+    let entries = directory.into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    pids.filter_map(read).collect()
+    pids.filter_map(read)
 }
 
 pub(super) fn may_be_hidden() -> bool {

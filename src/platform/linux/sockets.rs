@@ -26,7 +26,7 @@ pub(super) fn listening_process(address: SocketAddr, program: &str) -> Option<u3
         .map(|socket| socket.inode)
         .collect();
 
-    let mut candidates = processes::list().into_iter().filter(|process| process.name == program);
+    let mut candidates = processes::iter().filter(|process| process.name == program);
     let listener = candidates.find(|process| has_open(process.id(), &inodes))?;
     Some(listener.id().cast_unsigned())
 }
