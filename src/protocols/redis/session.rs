@@ -14,6 +14,7 @@ use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::streams::recent_events::Cursor;
 use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
@@ -147,6 +148,8 @@ impl<K: Ord + Clone, V: Clone> LruCache<K, V> {
 pub(super) struct Transaction {
     pub(super) queue: Option<CommandQueue>,
     pub(super) watched: BTreeMap<LockName, KeyView>,
+    /// Follows the grants of the watched keys that were missing.
+    pub(super) grants_of_missing: Option<Cursor>,
     /// Set if a WATCH has failed, for example at a quota. EXEC then replies as if a key had changed.
     /// WATCH cannot fail in Redis, so some clients ignore its reply.
     pub(super) has_failed_watch: bool,

@@ -3,7 +3,9 @@
 //! After MULTI, commands are queued in the session. EXEC runs them in order against an overlay of
 //! the keys, like a script, and commits all their changes in one transaction.
 //!
-//! WATCH records the current state of keys. EXEC does nothing if any of them has changed since.
+//! WATCH records the current state of keys. EXEC does nothing if any of them has changed since. A
+//! missing key has no state that would show that it was set and deleted again, so the connection
+//! follows its grants in the node's event buffer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use bytes::Bytes;
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 as TXN_KEYS_MAX;
 use oarlock_core::query::KeyView;
+use oarlock_service::gateway::streams::recent_events::{FoundEvents, Interest, InterestKind};
 use oarlock_service::gateway::work_pool::CpuTimer;
 
 use super::connection_commands;
@@ -172,10 +175,18 @@ pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<C
 
 /// Runs the queued commands, and ends the transaction whatever their result is.
 async fn exec(session: &mut Session) -> CommandResult {
-    let Transaction { queue, watched, has_failed_watch } = std::mem::take(&mut session.transaction);
+    let Transaction { queue, watched, grants_of_missing, has_failed_watch } =
+        std::mem::take(&mut session.transaction);
 
     if has_failed_watch {
         return Ok(Reply::NilArray);
+    }
+    if let Some(mut grants) = grants_of_missing {
+        // A key that is set and deleted after this point has influenced none of the client's reads.
+        Box::pin(session.shared.service.prepare_fresh_read(&session.request)).await?;
+        if !matches!(grants.read(), FoundEvents::Nothing) {
+            return Ok(Reply::NilArray);
+        }
     }
 
     let quota = rate_quota::count_program(session);
@@ -248,21 +259,33 @@ async fn watch(session: &mut Session, name: &[u8], keys: &[Bytes]) -> CommandRes
     // anyway, so the others are neither read nor recorded.
     let distinct: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
     let names = distinct.into_iter().take(WATCHED_MAX).collect();
-    let snapshot = session.shared.service.read_keys(&session.request, names).await?;
+    let service = &session.shared.service;
+    let snapshot = service.read_keys(&session.request, names).await?;
 
-    let watched = &mut session.transaction.watched;
+    // On a lagging follower, an earlier grant of a missing key would count as a change.
+    if snapshot.views.values().any(|view| *view == KeyView::Free) {
+        service.catch_up_after_leader_read(&session.request).await?;
+    }
+
+    let Transaction { watched, grants_of_missing, has_failed_watch, .. } = &mut session.transaction;
     for (name, view) in snapshot.views {
-        if watched.len() == WATCHED_MAX {
-            break;
-        }
         // If a key is watched twice, the first recorded state applies.
-        watched.entry(name).or_insert(view);
+        if watched.len() == WATCHED_MAX || watched.contains_key(&name) {
+            continue;
+        }
+        if view == KeyView::Free {
+            let grants =
+                grants_of_missing.get_or_insert_with(|| service.recent().cursor_from_now());
+            grants.add_interest(Interest::new(InterestKind::GrantsOf, name.as_str()));
+            // The cursor misses a grant since the read.
+            *has_failed_watch |= service.local_key(&name) != KeyView::Free;
+        }
+        watched.insert(name, view);
     }
     Ok(Reply::ok())
 }
 
-/// Returns true if the key has not been written between the two reads. A key that was created and
-/// deleted again in between appears unchanged.
+/// Returns true if the two reads show the same write of a key, or both show none.
 fn is_unchanged(old: &KeyView, new: &KeyView) -> bool {
     match (old, new) {
         (KeyView::Free, KeyView::Free) => true,

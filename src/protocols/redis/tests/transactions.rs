@@ -74,6 +74,20 @@ async fn exec_aborts_after_rejected_command() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn exec_does_nothing_after_missing_key_was_set_and_deleted() {
+    let node = node();
+    let (mut client, mut other) = (node.connect(), node.connect());
+    for (key, reply) in [("a", "*-1\r\n"), ("ab", "*1\r\n+OK\r\n")] {
+        // In the second round, the watched key has been set and deleted before the WATCH.
+        client.assert_replies("watch a\r\n", "+OK\r\n").await;
+        other.assert_replies(&format!("set {key} 1\r\n"), "+OK\r\n").await;
+        other.assert_replies(&format!("del {key}\r\n"), ":1\r\n").await;
+        let replies = format!("+OK\r\n+QUEUED\r\n{reply}");
+        client.assert_replies("multi\r\nset b 1\r\nexec\r\n", &replies).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn exec_does_nothing_after_watched_key_changes() {
     let node = node();
     let (mut client, mut other) = (node.connect(), node.connect());
