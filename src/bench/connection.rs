@@ -232,7 +232,9 @@ impl BenchConnection {
         // `send` fails over only after `Unknown`, so an unreachable node is reported as that.
         match identity.connect(self.endpoint()).await {
             Ok(stream) => self.stream = Some(stream),
-            Err(ClientError::Insecure(reason)) => return Err(RequestError::Rejected(reason)),
+            Err(error @ ClientError::Insecure(_)) => {
+                return Err(RequestError::Rejected(error.to_string()));
+            }
             Err(error) => return Err(unknown(&error)),
         }
         Ok(())

@@ -1,26 +1,29 @@
 //! Streams a backup of the cluster state from `POST /v1/backup`.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::Method;
 use hyper::body::{Body, Incoming};
-use hyper::{Method, StatusCode};
 use oarlock_core::timing::{CLIENT_BACKUP_STALL_MAX, HEDGE_DELAY};
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::call::Call;
 use crate::client::Client;
-use crate::error::{ClientError, STARTING, response_error};
+use crate::clock::deadline_after;
+use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
-use crate::request::classify::is_starting;
+use crate::request::classify::unavailable;
 use crate::request::json::{decode, is_body_of};
+use crate::transport::attempt_log::AttemptLog;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, is_streamed_success, request_head,
 };
-use crate::transport::hedge::{AttemptContext, deadline_after};
+use crate::transport::hedge::AttemptContext;
 use crate::wire::BackupProgress;
 
 /// Interval between progress queries.
@@ -59,19 +62,32 @@ impl Client {
     /// about two rows.
     pub async fn backup_observed(
         &self,
-        mut observe: impl FnMut(&str, u64) + Send,
+        observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
         self.nodes.reload_identity().await;
-        let mut generation = self.nodes.credentials.generation();
-        let mut attempt_log = self.attempt_log();
+
+        let observe = Mutex::new(observe);
+        let observe = |address: &str, rows_left: u64| {
+            observe.lock().unwrap_or_else(PoisonError::into_inner)(address, rows_left);
+        };
+        let call = &self.call();
+        self.send_authenticated(call, || self.start_backup(call, &observe)).await
+    }
+
+    /// Asks one node after another for a backup.
+    async fn start_backup(
+        &self,
+        call: &Call,
+        observe: &(impl Fn(&str, u64) + Sync),
+    ) -> Result<Backup, ClientError> {
+        let mut attempt_log = AttemptLog::new(call);
 
         // As for any request, the client's deadline limits the retries after rate rejections. The
         // configuration serves only that check, on which `is_write` has no effect.
-        let rate_deadline = deadline_after(self.options.deadline);
         let is_write = true;
-        let hedge_config = self.hedge_config(rate_deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
+        let hedge_config = self.hedge_config(call.deadline(), HEDGE_DELAY, IDLE_TIMEOUT, is_write);
 
-        // Allow one attempt for each node, and one more, such as a retry with another identity.
+        // Allow one attempt for each node, and one more, because an endpoint may be a load balancer.
         let mut attempts = 0;
         while attempts <= self.nodes.count() {
             let deadline = deadline_after(self.options.deadline);
@@ -81,15 +97,15 @@ impl Client {
             // A large backup takes long to prepare, so only a lack of progress ends the attempt.
             let result = tokio::select! {
                 result = request_backup(&mut connection) => result,
-                () = self.wait_for_stall(node, &mut observe) => {
+                () = self.wait_for_stall(node, observe) => {
                     let seconds = CLIENT_BACKUP_STALL_MAX.as_secs();
                     let reason = format!("the backup made no progress within {seconds} s");
-                    Err(AttemptError::NotApplied(reason))
+                    Err(AttemptError::NotApplied(reason.into()))
                 }
             };
 
             if let Ok(BackupStart::Rejected(response)) = &result
-                && attempt_log.pause_for_rate(node, response, &hedge_config)
+                && hedge_config.retries_after_pause(&mut attempt_log, node, response)
             {
                 continue;
             }
@@ -101,27 +117,13 @@ impl Client {
                     let address = self.nodes.address(node).to_owned();
                     return Ok(Backup { bytes, done: 0, address, body, _connection: connection });
                 }
-                Ok(BackupStart::Rejected((status, body))) => {
-                    // The node is healthy, so it keeps its rank for the retry.
-                    if status == StatusCode::UNAUTHORIZED
-                        && self.nodes.replace_rejected_identity(generation).await
-                    {
-                        generation = self.nodes.credentials.generation();
-                        continue;
-                    }
-
+                Ok(BackupStart::Rejected((status, body))) => match response_error(status, &body) {
                     // Every node would return the same client error.
-                    let error = response_error(status, &body);
-                    if status.is_client_error() {
-                        return Err(error);
-                    }
-                    if is_starting(&body) {
-                        format!("{STARTING}{error}")
-                    } else {
-                        error.to_string()
-                    }
-                }
-                Err(error) => error.to_string(),
+                    error if status.is_client_error() => return Err(error),
+                    ClientError::Refused(problem) => unavailable(&problem),
+                    error => error.to_reason(),
+                },
+                Err(error) => error.into_reason(),
             };
             attempt_log.add(node, reason);
             self.nodes.demote(node);
@@ -139,7 +141,7 @@ impl Client {
     }
 
     /// Completes once the node has made no progress for [`CLIENT_BACKUP_STALL_MAX`].
-    async fn wait_for_stall(&self, node: usize, observe: &mut (impl FnMut(&str, u64) + Send)) {
+    async fn wait_for_stall(&self, node: usize, observe: &(impl Fn(&str, u64) + Sync)) {
         // What was left when the node last made progress.
         let mut entries_left = u64::MAX;
         let mut rows_left = u64::MAX;
@@ -178,7 +180,7 @@ impl Client {
 
         match self.attempt_request(&request, context).await {
             Ok((status, body)) => decode(status, &body),
-            Err(error) => Err(ClientError::Unreachable(error.to_string())),
+            Err(error) => Err(ClientError::Unreachable(error.into_reason())),
         }
     }
 }
@@ -198,7 +200,9 @@ async fn request_backup(connection: &mut HttpConnection) -> Result<BackupStart, 
 impl Backup {
     fn download_error(&self, reason: &str) -> ClientError {
         let Self { address, done, bytes, .. } = self;
-        ClientError::Unreachable(format!("{address}: {reason} after {done} of {bytes} bytes"))
+        ClientError::Unreachable(
+            format!("{address}: {reason} after {done} of {bytes} bytes").into(),
+        )
     }
 
     /// Returns the next chunk, or `None` at the end. A truncated download is an error.

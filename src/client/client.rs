@@ -3,13 +3,14 @@
 //! The modules are layers. Each imports only those in lower rows:
 //!
 //! ```text
-//!  lock        guards that renew themselves, elections, scheduled jobs, named holders
-//!  acquire     sends an acquire, waits for the grant, and cleans up after a cancellation
+//!  lock        the acquire loop, guards that renew themselves, elections, scheduled jobs, named holders
+//!  acquire     sends one acquire, waits for the grant, and cleans up after a cancellation
 //!  api         one method for each other endpoint
 //!  request     retry policies, and the classification of responses
 //!  client      this module
 //!  config      options, from the application or the environment
 //!  transport   connections, the ranking of nodes, hedging
+//!  call        the deadline of a call, and whether it may have been applied
 //!  auth        credentials, and their replacement at run time
 //!  net         addresses, DNS, proxies, TLS settings
 //!  host        clocks, randomness and the resolver
@@ -22,12 +23,10 @@ use std::time::Duration;
 
 use oarlock_core::timing::HEDGE_DELAY;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
-use crate::clock::{ms, since_boot};
+use crate::call::Call;
+use crate::clock::ms;
 use crate::config::options::Options;
-use crate::transport::copies::CopyTracker;
-use crate::transport::hedge::{AttemptLog, RESEND_INTERVAL, deadline_after};
 use crate::transport::nodes::Nodes;
 use crate::transport::wait_budget::WaitQueue;
 use crate::wire::{ClusterId, Problem};
@@ -45,18 +44,12 @@ pub struct Client {
     pub(crate) nodes: Arc<Nodes>,
     /// Current hedging delay for renewals.
     pub(crate) renewal_hedge_ms: Arc<AtomicU64>,
-    /// The interval at which this clone sends a renewal or release again while it has no result.
-    pub(crate) resend_interval: Duration,
     /// Number of releases and cancellations in progress; see [`Client::given_back`].
     pub(crate) pending_cleanups: Arc<watch::Sender<usize>>,
     /// The budget of wait connections, which all clients of the process share.
     pub(crate) wait_queue: Arc<WaitQueue>,
     /// Set by a test cluster, so that guards notice a force release before their next renewal.
     pub(crate) revocations: Option<watch::Receiver<Revocations>>,
-    /// Tracks the writes of this clone; see [`Client::tracking_copies`].
-    pub(crate) copies: CopyTracker,
-    /// The end of all requests of this clone; see [`Client::for_acquire`].
-    pub(crate) acquire_deadline: Option<Instant>,
 }
 
 /// The `lease-gone` errors of force-released grants, by fencing token.
@@ -71,12 +64,9 @@ impl Client {
             options: Arc::new(options),
             nodes: Arc::new(nodes),
             renewal_hedge_ms: Arc::new(AtomicU64::new(ms(HEDGE_DELAY))),
-            resend_interval: RESEND_INTERVAL,
             pending_cleanups: Arc::default(),
             wait_queue: WaitQueue::of_process(),
             revocations: None,
-            copies: CopyTracker::default(),
-            acquire_deadline: None,
         }
     }
 
@@ -94,45 +84,14 @@ impl Client {
         self.nodes.binding.id()
     }
 
-    /// Creates the log for the attempts of one request.
-    pub(crate) fn attempt_log(&self) -> AttemptLog {
-        AttemptLog::new(self.copies.clone())
+    /// Starts a call that does not wait for a lock.
+    pub(crate) fn call(&self) -> Call {
+        self.waiting_call(Duration::ZERO)
     }
 
-    /// Returns a clone for all requests of one acquire, including further attempts and a first
-    /// renewal. They end one timeout after `wait_until`, which is the end of the wait as time
-    /// since boot.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_acquire(&self, wait_until: Duration) -> Self {
-        let wait = wait_until.saturating_sub(since_boot());
-        let deadline = deadline_after(wait.saturating_add(self.options.deadline));
-        Self { acquire_deadline: Some(deadline), ..self.clone() }
-    }
-
-    /// Returns a clone for the work that continues after an acquire, such as renewals or a cleanup.
-    pub(crate) fn after_acquire(&self) -> Self {
-        Self { acquire_deadline: None, ..self.clone() }
-    }
-
-    /// Returns the deadline of a request that starts now, and may wait for a lock for `wait`.
-    pub(crate) fn deadline(&self, wait: Duration) -> Instant {
-        let deadline = deadline_after(self.options.deadline.saturating_add(wait));
-        self.acquire_deadline.map_or(deadline, |acquire_deadline| acquire_deadline.min(deadline))
-    }
-
-    /// Returns a clone for one acquire, on which [`Client::has_unresolved_copy`] reports.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn tracking_copies(&self) -> Self {
-        Self { copies: CopyTracker::enabled(), ..self.clone() }
-    }
-
-    /// Whether the acquire of this clone was queued, or has a copy without a definite response.
-    /// Call it after the future of the acquire has completed or was dropped.
-    #[doc(hidden)]
-    pub fn has_unresolved_copy(&self) -> bool {
-        self.copies.has_unresolved()
+    /// Starts a call that ends one timeout after its wait for a lock.
+    pub(crate) fn waiting_call(&self, wait: Duration) -> Call {
+        Call::new(self.options.deadline, wait)
     }
 
     /// Describes the evidence of a lost quorum since a node last served a request, if there is any.

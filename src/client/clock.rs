@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 pub(crate) use oarlock_core::time::ms;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::host::with_host;
 
@@ -17,6 +17,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// processes of a machine read the same time.
 pub fn since_boot() -> Duration {
     with_host(|host| host.since_boot())
+}
+
+/// Returns the instant `duration` from now on tokio's clock, capped to avoid overflow.
+pub(crate) fn deadline_after(duration: Duration) -> Instant {
+    // Longer than the longest wait in a queue, and short enough not to overflow.
+    const TWENTY_YEARS: Duration = Duration::from_hours(20 * 365 * 24);
+    Instant::now() + duration.min(TWENTY_YEARS)
 }
 
 /// Sleeps until that time since boot. After a suspension it wakes within a second.

@@ -1,38 +1,16 @@
 //! Error types of the client.
 
-use std::{fmt, io};
+use std::fmt;
 
 use hyper::StatusCode;
 use oarlock_text::escape::escape_line;
 use oarlock_text::jwt;
-use rustix::io::Errno;
 
+use crate::cause::{Cause, Reason};
 use crate::wire::{Fate, Problem};
 
 /// Problem type that the client synthesizes when no node accepts its certificate.
 const CERTIFICATE_REFUSED: &str = "certificate-refused";
-
-/// Marks an `overloaded` response in the message of [`ClientError::Unreachable`].
-pub(crate) const OVERLOADED: &str = "overloaded, retry later: ";
-/// Marks a `not-upgraded` response in the message of [`ClientError::Unreachable`].
-pub(crate) const NOT_UPGRADED: &str = "rejected until all nodes are upgraded: ";
-/// Marks the response of a node that waits to bootstrap, join or restore, in the message of a failed
-/// attempt.
-pub(crate) const STARTING: &str = "still starting: ";
-/// Marks the rejection of an expired ID token in the message of a failed attempt.
-pub(crate) const ID_TOKEN_EXPIRED: &str = "waiting for a new ID token: ";
-/// Ends the message of a call to which only another cluster has responded.
-pub(crate) const RESTART_ADVICE: &str = "if the cluster was replaced, restart this program";
-/// Starts the message of [`ClientError::Unknown`] if no node accepts the client certificate.
-pub(crate) const CERTIFICATE_REJECTED: &str = "the nodes rejected the client certificate: ";
-/// Marks `EMFILE` and `ENFILE` in the message of a failed attempt.
-const OUT_OF_DESCRIPTORS: &str = "this process is out of file descriptors";
-/// Starts the message of [`ClientError::Unknown`] for a late grant.
-const LATE_GRANT: &str = "the lock was granted, but lost before it could be used, so no work has \
-                          started; use a longer TTL";
-/// Ends the `detail` of a rejection if a guard of this process holds the lock.
-pub(crate) const HELD_BY_CALLER: &str =
-    "; this process holds the lock itself, and locks are not reentrant";
 /// The message for status 407.
 pub(crate) const PROXY_LOGIN: &str =
     "the proxy requires authentication (status 407); check the user and password in the proxy URL";
@@ -45,10 +23,10 @@ pub enum ClientError {
     /// attempt have taken effect, while the credential was still valid.
     Refused(Box<Problem>),
     /// No node, or no leader, was reachable before the deadline. The request was not applied.
-    Unreachable(String),
+    Unreachable(Reason),
     /// The request may or may not have been applied. Retry with the same request id, or read the
     /// state.
-    Unknown(String),
+    Unknown(Reason),
     /// The request was not sent, because it would have exposed the access token in plaintext.
     Insecure(String),
     /// The response is not a valid oarlock response. Another service may be listening at the
@@ -64,102 +42,73 @@ impl ClientError {
     }
 
     /// Creates the error for a lock that was already lost when its grant arrived.
-    pub(crate) fn late_grant(cause: &str) -> Self {
-        Self::Unknown(format!("{LATE_GRANT} ({cause})"))
+    pub(crate) fn late_grant(explanation: &str) -> Self {
+        let message = format!(
+            "the lock was granted, but lost before it could be used, so no work has started; use a \
+             longer TTL ({explanation})"
+        );
+        Self::Unknown(Reason::new(Cause::LateGrant, message))
     }
 
-    /// Whether an acquire failed because the lock was already lost when its grant arrived, or had
-    /// expired before a node could respond.
-    #[doc(hidden)]
-    pub fn is_late_grant(&self) -> bool {
+    /// Why the request has no final response. `None` for a rejection, and for a wrong setting.
+    pub fn reason(&self) -> Option<&Reason> {
         match self {
-            Self::Unknown(reason) => reason.starts_with(LATE_GRANT),
-            Self::Refused(problem) => {
-                problem.kind == "lease-gone" && problem.how.as_deref() == Some("expired")
-            }
-            Self::Unreachable(_) | Self::Insecure(_) | Self::Protocol(_) => false,
+            Self::Unreachable(reason) | Self::Unknown(reason) => Some(reason),
+            Self::Refused(_) | Self::Insecure(_) | Self::Protocol(_) => None,
         }
     }
 
-    /// Whether a request has dropped out of the queue, because no node was reachable for longer than
-    /// its grace period. A release does not count, because it cancels the wait on purpose.
-    #[doc(hidden)]
-    pub fn has_dropped_out(&self) -> bool {
-        let Self::Refused(problem) = self else { return false };
-        matches!(problem.kind.as_str(), "lease-gone" | "lease-unknown")
-            && problem.how.as_deref() != Some("released")
+    /// Whether the request has no final response, and an attempt has failed for this cause.
+    pub fn has_cause(&self, cause: Cause) -> bool {
+        self.reason().is_some_and(|reason| reason.has_cause(cause))
     }
 
-    /// Returns the error of a late grant in place of this one, for a call that has discarded such a
-    /// grant, if that is the real cause. The grant has used up the time of the next attempt. Its
-    /// minimum hold time or lock-delay may also be what blocks the call, and the caller must not
-    /// conclude that another client does the work.
-    #[doc(hidden)]
-    pub fn after_late_grant(&self) -> Option<Self> {
-        let is_consequence = match self {
-            Self::Refused(problem) => matches!(problem.kind.as_str(), "lock-held" | "wait-timeout"),
-            _ => self.is_outage() && !self.is_late_grant(),
-        };
-        is_consequence.then(|| Self::late_grant(&format!("the next attempt failed: {self}")))
+    /// The message of this error with its causes, to become part of another error.
+    pub(crate) fn to_reason(&self) -> Reason {
+        match self.reason() {
+            Some(reason) => reason.clone().reword(|_| self.to_string()),
+            None => self.to_string().into(),
+        }
     }
 
     /// Whether the request got no final response, but a later one for the same lock may.
     pub(crate) fn is_outage(&self) -> bool {
-        matches!(self, Self::Unreachable(_) | Self::Unknown(_))
+        self.reason().is_some()
+    }
+
+    fn was_prevented_by(&self, cause: Cause) -> bool {
+        matches!(self, Self::Unreachable(reason) if reason.has_cause(cause))
     }
 
     /// Whether the call has reached its deadline while another cluster responded instead of the
     /// client's own; see [`Client::cluster_id`](crate::Client::cluster_id).
     pub fn is_cluster_replaced(&self) -> bool {
-        let (Self::Unreachable(reason) | Self::Unknown(reason)) = self else { return false };
-        reason.ends_with(RESTART_ADVICE)
-    }
-
-    /// Removes the promise that nothing was applied, because an earlier request of the call may
-    /// have been.
-    pub(crate) fn after_ambiguous_attempt(self) -> Self {
-        match self {
-            Self::Unreachable(reason) => Self::Unknown(reason),
-            Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED => {
-                Self::Unknown(format!("{CERTIFICATE_REJECTED}{}", problem.detail))
-            }
-            Self::Refused(ref problem) if problem.status == 429 => Self::Unknown(self.to_string()),
-            error => error,
-        }
+        self.has_cause(Cause::ClusterReplaced)
     }
 
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
     /// overloaded.
     pub fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Unreachable(reason) if reason.contains(OVERLOADED))
-    }
-
-    /// If a node kept rejecting the request because it waits to bootstrap, join or restore, returns
-    /// the message from that node's reason on. The errors of further endpoints follow the reason.
-    #[doc(hidden)]
-    pub fn starting_reason(&self) -> Option<&str> {
-        let Self::Unreachable(message) = self else { return None };
-        message.split_once(STARTING).map(|(_, reason)| reason)
+        self.was_prevented_by(Cause::Overloaded)
     }
 
     /// Whether the nodes kept rejecting the request until the deadline because the ID token of
     /// [`Identity::with_audience`](crate::Identity::with_audience) has expired and GitHub issues no
     /// new one. Locks that are already held are not affected.
     pub fn is_id_token_expired(&self) -> bool {
-        matches!(self, Self::Unreachable(reason) if reason.contains(ID_TOKEN_EXPIRED))
+        self.was_prevented_by(Cause::CredentialOutdated)
     }
 
     /// Whether the client could not connect because the process has no free file descriptor. The
     /// cluster may be healthy.
     pub fn is_out_of_descriptors(&self) -> bool {
-        let (Self::Unreachable(reason) | Self::Unknown(reason)) = self else { return false };
-        reason.contains(OUT_OF_DESCRIPTORS)
+        self.has_cause(Cause::Exhausted)
     }
 
     /// Whether an acquire was rejected or timed out while a [`LockGuard`](crate::LockGuard) of this
     /// process held the lock. Locks are not reentrant.
     pub fn is_held_by_caller(&self) -> bool {
-        matches!(self, Self::Refused(problem) if problem.detail.ends_with(HELD_BY_CALLER))
+        matches!(self, Self::Refused(problem) if problem.is_held_by_caller)
     }
 
     /// The operator's reason, if a renewal or release failed because the lock was force-released.
@@ -171,16 +120,13 @@ impl ClientError {
     /// Whether the nodes kept rejecting the request until the deadline because it needs a higher
     /// feature level than the cluster has. Nothing was applied.
     pub fn may_be_unsupported(&self) -> bool {
-        matches!(self, Self::Unreachable(reason) if reason.contains(NOT_UPGRADED))
+        self.was_prevented_by(Cause::NotUpgraded)
     }
 
     /// Whether retries cannot succeed with the current client certificate, whatever the outcome.
     pub(crate) fn is_certificate_rejected(&self) -> bool {
-        match self {
-            Self::Refused(problem) => problem.kind == CERTIFICATE_REFUSED,
-            Self::Unknown(reason) => reason.starts_with(CERTIFICATE_REJECTED),
-            Self::Unreachable(_) | Self::Insecure(_) | Self::Protocol(_) => false,
-        }
+        matches!(self, Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED)
+            || self.has_cause(Cause::CertificateRejected)
     }
 
     /// Whether the nodes rejected the client's access token or certificate.
@@ -198,7 +144,7 @@ impl fmt::Display for ClientError {
             Self::Refused(problem) => f.write_str(&escape_line(&problem.detail)),
             // A node did respond, and its reason already says why it could not serve the request.
             Self::Unreachable(reason) if self.is_overloaded() || self.may_be_unsupported() => {
-                f.write_str(reason)
+                reason.fmt(f)
             }
             // The problem is in this process, so the message must not blame the nodes.
             Self::Unreachable(reason) if self.is_out_of_descriptors() => {
@@ -208,7 +154,11 @@ impl fmt::Display for ClientError {
                 write!(f, "no node could serve the request in time: {reason}")
             }
             Self::Unknown(reason) => write!(f, "the outcome is unknown: {reason}"),
-            Self::Insecure(reason) => f.write_str(reason),
+            Self::Insecure(reason) => write!(
+                f,
+                "{reason}. Use TLS (https://, --ca, `Identity::with_tls`), or allow plaintext on a \
+                 private network (--insecure, `Identity::insecure`)"
+            ),
             Self::Protocol(reason) => {
                 write!(
                     f,
@@ -221,15 +171,6 @@ impl fmt::Display for ClientError {
 
 impl std::error::Error for ClientError {}
 
-/// Describes why a lookup or a connection failed.
-pub(crate) fn describe_io_error(error: &io::Error) -> String {
-    match Errno::from_io_error(error) {
-        // The fault is in this process, so the message must not blame the node.
-        Some(Errno::MFILE | Errno::NFILE) => format!("{OUT_OF_DESCRIPTORS}: {error}"),
-        _ => error.to_string(),
-    }
-}
-
 /// Converts an unsuccessful response to an error. The response may quote the request, so JWTs in it
 /// are masked.
 pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
@@ -240,12 +181,12 @@ pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
     match serde_json::from_slice::<Problem>(body) {
         // The node cannot tell whether the request was applied, so this is not a rejection.
         Ok(problem) if status.is_server_error() && problem.outcome == Fate::Unknown => {
-            ClientError::Unknown(problem.detail)
+            ClientError::Unknown(problem.detail.into())
         }
         Ok(problem) => ClientError::Refused(Box::new(problem)),
         // The proxy has not forwarded the request.
         Err(_) if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-            ClientError::Unreachable(PROXY_LOGIN.to_owned())
+            ClientError::Unreachable(PROXY_LOGIN.into())
         }
         // The response is not from a node. Its start helps the user to identify the service.
         Err(_) => {

@@ -16,6 +16,8 @@ use oarlock_platform::platform;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
+use crate::cause::Reason;
+
 /// The clocks, the randomness and the resolver of a client process.
 pub trait Host: Send + Sync {
     /// Returns the time since boot, suspension included.
@@ -52,7 +54,7 @@ pub(crate) struct CacheEntry {
     /// The result of the last lookup to which a name server has responded. The ports are 0.
     pub(crate) addresses: Vec<SocketAddr>,
     /// The reason of the last failed lookup.
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<Reason>,
     pub(crate) is_lookup_running: bool,
 }
 

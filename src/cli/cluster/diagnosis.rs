@@ -17,7 +17,7 @@ use std::{fmt, io};
 use futures_util::future::{LocalBoxFuture, join_all};
 use hyper::StatusCode;
 use oarlock_client::wire::{Cluster, Problem, Stoppage};
-use oarlock_client::{ClientError, Identity, Options, dial};
+use oarlock_client::{Cause, ClientError, Identity, Options, Reason, dial};
 use oarlock_tls::cert_store::authority;
 use oarlock_tls::explain::explain;
 use rustls::Error;
@@ -28,7 +28,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::global_args::{GlobalArgs, TlsMode};
 use crate::cli::cluster::probe;
 use crate::cli::flags::warning::warn;
-use crate::cli::output::error::{INSECURE_ADVICE, insecure_cause};
+use crate::cli::output::error::INSECURE_ADVICE;
 use crate::cli::output::rejection::{self, TLS_ADVICE, TLS_REQUIRED, UNKNOWN};
 
 /// Time after which the endpoints of an unfinished command are probed.
@@ -64,9 +64,9 @@ pub(crate) enum ProbeError {
     /// The DNS lookup failed, or has not finished.
     Unresolved(String),
     /// The TCP connection failed.
-    NotListening(String),
+    NotListening(String, io::ErrorKind),
     /// The request timed out, or the node could not serve it.
-    Unresponsive(String),
+    Unresponsive(Reason),
 }
 
 pub(crate) const PLAINTEXT_ADVICE: &str =
@@ -94,8 +94,8 @@ impl fmt::Display for ProbeError {
             | Self::BadCertificate(message)
             | Self::Starting(message)
             | Self::Unresolved(message)
-            | Self::NotListening(message)
-            | Self::Unresponsive(message) => f.write_str(message),
+            | Self::NotListening(message, _) => f.write_str(message),
+            Self::Unresponsive(reason) => reason.fmt(f),
         }
     }
 }
@@ -103,7 +103,13 @@ impl fmt::Display for ProbeError {
 impl ProbeError {
     /// Returns true if the node is down, unreachable or too busy to serve the request.
     pub(crate) fn is_unresponsive(&self) -> bool {
-        matches!(self, Self::Unresolved(_) | Self::NotListening(_) | Self::Unresponsive(_))
+        matches!(self, Self::Unresolved(_) | Self::NotListening(..) | Self::Unresponsive(_))
+    }
+
+    /// Returns the description of the failure if the node could not serve the request for this cause.
+    pub(crate) fn detail(&self, cause: Cause) -> Option<&str> {
+        let Self::Unresponsive(reason) = self else { return None };
+        reason.detail(cause)
     }
 
     pub(crate) fn is_unresolved(&self) -> bool {
@@ -123,7 +129,7 @@ impl ProbeError {
     /// Returns true if the node's host reported that nothing listens at the address. After any
     /// other error, such as a failed DNS lookup, the node may be running.
     pub(crate) fn is_connection_refused(&self) -> bool {
-        matches!(self, Self::NotListening(message) if message.contains("refused"))
+        matches!(self, Self::NotListening(_, io::ErrorKind::ConnectionRefused))
     }
 
     /// Formats an address for a list of unresponsive nodes. It points out a failed DNS lookup or a
@@ -185,9 +191,6 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster
         Some(error) = examination => return Err(error),
     };
 
-    if let Some(reason) = response.as_ref().err().and_then(ClientError::starting_reason) {
-        return Err(ProbeError::Starting(reason.to_owned()));
-    }
     response.map_err(|error| match error {
         // These two rejections get their own advice: the node wants a token and none was sent, or
         // it wants TLS.
@@ -202,12 +205,15 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster
             )
         }
         ClientError::Refused(problem) => ProbeError::Rejected(problem),
-        ClientError::Insecure(reason) => ProbeError::Insecure(insecure_cause(&reason).to_owned()),
+        ClientError::Insecure(reason) => ProbeError::Insecure(reason),
         ClientError::Protocol(reason) => ProbeError::UnexpectedResponse(reason),
-        ClientError::Unreachable(message) | ClientError::Unknown(message) => {
-            ProbeError::Unresponsive(message)
+        ClientError::Unreachable(reason) | ClientError::Unknown(reason) => {
+            match reason.detail(Cause::Starting) {
+                Some(detail) => ProbeError::Starting(detail.to_owned()),
+                None => ProbeError::Unresponsive(reason),
+            }
         }
-        error => ProbeError::Unresponsive(error.to_string()),
+        error => ProbeError::Unresponsive(error.to_string().into()),
     })
 }
 
@@ -267,7 +273,9 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     // A timeout proves nothing about the node: it may only be slow.
     let stream = match timeout(NODE_DEADLINE, dial(address)).await.ok()? {
         Ok(stream) => stream,
-        Err(error) => return Some(ProbeError::NotListening(format!("{address}: {error}"))),
+        Err(error) => {
+            return Some(ProbeError::NotListening(format!("{address}: {error}"), error.kind()));
+        }
     };
 
     // A load balancer may serve both protocols on one port. That the other protocol works is
@@ -284,7 +292,7 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     let error = connection_error(&globals.client_options().identity, address).await?;
     // A certificate error proves that the node speaks TLS, so only another error can mean that it
     // serves nothing but plaintext.
-    if certificate_error(&error).is_none() && serves_plaintext(address).await == Some(true) {
+    if !error.has_cause(Cause::UntrustedNode) && serves_plaintext(address).await == Some(true) {
         return Some(ProbeError::PlaintextOnly);
     }
     diagnose_certificate(globals, address, &error).await
@@ -292,18 +300,11 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
 
 /// Connects as a client with this identity does, including the proxy and the TLS handshake. Returns
 /// the error if the node cannot be reached that way.
-async fn connection_error(identity: &Identity, address: &str) -> Option<String> {
+async fn connection_error(identity: &Identity, address: &str) -> Option<Reason> {
     match identity.connect(address).await {
         Err(ClientError::Unreachable(error)) => Some(error),
         Ok(_) | Err(_) => None,
     }
-}
-
-/// Returns the reason why the client rejected a node's certificate, or `None` if the connection
-/// failed for another reason. The client reports the TLS error only as text.
-fn certificate_error(connection_error: &str) -> Option<&str> {
-    let (_, reason) = connection_error.split_once("invalid peer certificate: ")?;
-    Some(reason)
 }
 
 /// Returns a [`ProbeError::BadCertificate`] with advice if the client's connection `error` is a
@@ -311,9 +312,9 @@ fn certificate_error(connection_error: &str) -> Option<&str> {
 async fn diagnose_certificate(
     globals: &GlobalArgs,
     address: &str,
-    error: &str,
+    error: &Reason,
 ) -> Option<ProbeError> {
-    let reason = certificate_error(error)?;
+    let reason = error.detail(Cause::UntrustedNode)?;
 
     // The CA may have been rotated since the command started, and a running client follows that. If
     // the new CA file works, there is nothing to report.
@@ -507,7 +508,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs, mut addresses: Vec<String>) -> 
                 bad_certificate.get_or_insert_with(|| format!("{address}: {reason}"));
             }
             // A node that is down says nothing about the TLS settings.
-            Err(ProbeError::Unresolved(_) | ProbeError::NotListening(_)) => {}
+            Err(ProbeError::Unresolved(_) | ProbeError::NotListening(..)) => {}
             // This node speaks the client's protocol, or may only be slow. The command itself
             // reports an access token that it cannot send.
             Ok(_)

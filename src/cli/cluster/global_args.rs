@@ -126,7 +126,8 @@ impl GlobalArgs {
     pub(crate) async fn resolve(&self, address: &str, time_limit: Duration) -> Result<(), String> {
         // The request itself reports a malformed endpoint.
         let Some(endpoint) = Endpoint::parse(address) else { return Ok(()) };
-        oarlock_client::resolve(self.identity.first_hop(&endpoint), time_limit).await.map(drop)
+        let result = oarlock_client::resolve(self.identity.first_hop(&endpoint), time_limit).await;
+        result.map(drop).map_err(|reason| reason.to_string())
     }
 
     /// The time limit of a request.

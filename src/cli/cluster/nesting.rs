@@ -86,6 +86,7 @@ pub(crate) async fn check(client: &Client, request: &LockRequest) -> Result<(), 
 
     let mut problem = Problem::new("lock-held", "The lock is held", 409, grant.describe());
     problem.lock = Some(grant.lock);
+    problem.is_held_by_caller = true;
     Err(ClientError::Refused(Box::new(problem)))
 }
 

@@ -7,8 +7,8 @@
 use oarlock_client::wire::Problem;
 
 use crate::cli::CliError;
-use crate::cli::flags::holder::{NESTING_ADVICE, quoted};
-use crate::cli::output::rejection::{DelayCause, ROLLBACK_ADVICE, is_kept};
+use crate::cli::flags::holder::quoted;
+use crate::cli::output::rejection::{DelayCause, is_kept};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -43,7 +43,7 @@ impl Suggestion {
 /// still valid with the given words added.
 pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliError {
     // Neither waiting nor a take-over helps a command whose enclosing `oarlock run` has the lock.
-    if error.message.ends_with(NESTING_ADVICE) {
+    if error.is_held_by_caller() {
         return error;
     }
 
@@ -62,8 +62,8 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
             .iter()
             .map(|Suggestion { words, purpose }| format!("{words} {purpose}"))
             .collect();
-        // If the message already ends with a remedy, the options are alternatives to it.
-        let separator = if error.message.ends_with(ROLLBACK_ADVICE) { ", or" } else { ";" };
+        // The message of a superseded build ends with a remedy, to which these are alternatives.
+        let separator = if error.kind() == Some("superseded") { ", or" } else { ";" };
         error.message = format!("{}{separator} add {}", error.message, alternatives.join(", or "));
     }
 

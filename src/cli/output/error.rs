@@ -5,8 +5,8 @@
 
 use std::process::ExitCode;
 
-use oarlock_client::ClientError;
 use oarlock_client::wire::Problem;
+use oarlock_client::{Cause, ClientError};
 use oarlock_node::NodeError;
 use oarlock_node::config::ConfigErrors;
 use oarlock_text::jwt;
@@ -126,6 +126,11 @@ impl CliError {
         self.problem.as_ref().map(|problem| problem.kind.as_str())
     }
 
+    /// Returns true if an enclosing `oarlock run` holds the lock.
+    pub(crate) fn is_held_by_caller(&self) -> bool {
+        self.problem.as_ref().is_some_and(|problem| problem.is_held_by_caller)
+    }
+
     /// Returns true if no node returned a usable response.
     pub(crate) fn is_no_response(&self) -> bool {
         self.problem.is_none() && matches!(self.exit_code, NOT_DONE | UNKNOWN)
@@ -180,18 +185,6 @@ pub(crate) const PEER_PORT_ADVICE: &str =
 pub(crate) const INSECURE_ADVICE: &str = "pass the cluster's CA certificate with --ca or \
      OARLOCK_CA, or allow plaintext on a private network with --insecure";
 
-/// Returns the reason of a [`ClientError::Insecure`] without the client's advice, which names Rust
-/// methods. [`INSECURE_ADVICE`] replaces it.
-pub(crate) fn insecure_cause(reason: &str) -> &str {
-    reason.split_once(". ").map_or(reason, |(cause, _advice)| cause)
-}
-
-/// Returns true if a connection error shows a listener that does not offer HTTP. The client reports
-/// the TLS alert and the parser's error only as text.
-pub(crate) fn is_peer_port(error: &str) -> bool {
-    error.contains("NoApplicationProtocol") || error.contains("invalid HTTP version")
-}
-
 impl From<ClientError> for CliError {
     /// Converts a client error to an exit code and a message with the next step. `Unreachable`
     /// means that the request was not applied, and `Unknown` that it may have been.
@@ -222,30 +215,31 @@ impl From<ClientError> for CliError {
             }
             // The address does not speak HTTP, like the port on which the nodes talk to each
             // other.
-            ClientError::Unreachable(ref reason) if is_peer_port(reason) => {
+            ClientError::Unreachable(_) if error.has_cause(Cause::NotHttp) => {
                 Self::unreachable(format!("{error}; {PEER_PORT_ADVICE}"))
             }
             // The client has reached a node, so the endpoints are not the problem.
-            ClientError::Unreachable(ref reason) if reason.contains("quorum") => {
+            ClientError::Unreachable(_) if error.has_cause(Cause::Unavailable) => {
                 Self::unreachable(format!("{error}; run `oarlock status`"))
             }
             // The endpoints are right, and the node's reason has the next step.
-            ClientError::Unreachable(_) if error.starting_reason().is_some() => {
+            ClientError::Unreachable(_) if error.has_cause(Cause::Starting) => {
                 Self::unreachable(error.to_string())
             }
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, or run `oarlock status`"))
             }
             // The lock was already lost when its grant arrived, so there is no result to check.
-            ClientError::Unknown(_) if error.is_late_grant() => Self::unknown(error.to_string()),
+            ClientError::Unknown(_) if error.has_cause(Cause::LateGrant) => {
+                Self::unknown(error.to_string())
+            }
             // A retry that identifies the lock only by its name could affect the next holder.
             ClientError::Unknown(_) => Self::unknown(format!(
                 "{error}; check the result with `oarlock inspect` before you retry, and identify \
                  the grant with --token or --lease if the command has such a flag"
             )),
-            ClientError::Insecure(reason) => {
-                Self::usage(format!("{}; {INSECURE_ADVICE}", insecure_cause(&reason)))
-            }
+            // The client's own advice names Rust methods.
+            ClientError::Insecure(reason) => Self::usage(format!("{reason}; {INSECURE_ADVICE}")),
             _ => Self::usage(format!(
                 "{error}; check that --endpoint is the address of an oarlock node"
             )),

@@ -27,7 +27,7 @@ pub(crate) const TLS_ADVICE: &str =
     "this node requires TLS: pass the CA certificate with --ca or OARLOCK_CA";
 
 /// The remedy for a superseded build that needs no permission and keeps the build order.
-pub(crate) const ROLLBACK_ADVICE: &str = "for a rollback, omit --build and --ci";
+const ROLLBACK_ADVICE: &str = "for a rollback, omit --build and --ci";
 
 /// Returns the exit code for a rejection. Apart from the types listed here, it is derived from the
 /// HTTP status.

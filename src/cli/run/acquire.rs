@@ -3,13 +3,13 @@
 //! It sends one request, and the server decides whether that joins a grant of the named holder,
 //! queues, or belongs to a tick that already ran.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use oarlock_client::wire::{Lease, TtlMs, WorkResult};
 use oarlock_client::{
-    Client, ClientError, LockGuard, is_tick_taken, request_id, since_boot, tick_of_now,
+    Acquire, AcquireError, Client, ClientError, LockGuard, is_tick_taken, since_boot, tick_of_now,
 };
-use oarlock_core::limits::LONG_WAIT_MS_MAX;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +21,7 @@ use crate::cli::cluster::named_holder::{
     OtherLeases, enclosing_leases, has_holder_name, report_losses,
 };
 use crate::cli::cluster::next_waiters::name_next_waiters;
-use crate::cli::cluster::waiting::{self, WaitEnd};
+use crate::cli::cluster::waiting::{self, NOT_STARTED, Progress};
 use crate::cli::cluster::{ci_build, nesting};
 use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::{NESTING_ADVICE, needed_by};
@@ -129,7 +129,8 @@ impl RunArgs {
             return lock.stop_renewing();
         }
 
-        waiting::report_unused(client, lease_ids_of(lock.leases())).await;
+        let lease_ids = lock.leases().iter().map(|lease| lease.lease_id.clone()).collect();
+        client.report_unused(lease_ids, NOT_STARTED).await;
         // If the report has not arrived, a release would tell other machines that the job is done.
         if self.once_per.is_some() {
             log_line(TICK_NOT_STARTED);
@@ -228,7 +229,7 @@ impl RunArgs {
         error.with_message(message)
     }
 
-    /// Returns the request, without the wait and the request id, which differ between attempts.
+    /// Returns the request, without its wait.
     fn request(&self, caller: &Caller) -> LockRequest {
         let mut request = LockRequest {
             names: self.names.clone(),
@@ -246,105 +247,52 @@ impl RunArgs {
         request
     }
 
-    /// Sends the request, and resends it if it drops out of the queue before `--wait` has elapsed, or
-    /// if the locks are already lost when their grant arrives.
+    /// Waits for the locks until `--wait` has elapsed, and shows the progress.
     async fn wait_for_locks(
         &self,
         mut request: LockRequest,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        let AcquireContext { wait_until, stop_before, terminal, probe, withdrawn, .. } = *context;
-        let client = &context.client.for_acquire(wait_until);
-        let mut had_late_grant = false;
-        let mut superseded_by = None;
-        loop {
-            // The previous id would return the result of the wait that has just ended.
-            request.request_id = Some(request_id());
+        let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
+            *context;
 
-            // A scheduled run (`--once-per`, which sets `tick`) never queues. Others wait for the
-            // remaining time, up to the cluster's limit.
-            if request.tick.is_none() {
-                let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
-                request.wait_ms = Some(wait_left_ms.min(LONG_WAIT_MS_MAX));
+        // A scheduled run (`--once-per`, which sets `tick`) never queues.
+        if request.tick.is_none() {
+            request.wait_ms = Some(ms(wait_until.saturating_sub(since_boot())));
+        }
+        let mut interrupt =
+            pin!(withdrawn.run_until_cancelled(interruption(context.signals, terminal)));
+        waiting::check_nesting(client, &request, interrupt.as_mut()).await?;
+
+        let progress = Progress::new(client, &request);
+        let mut on_queued = |queued| {
+            progress.record(queued);
+            probe.wait(progress.is_frozen());
+        };
+        let mut acquire = Acquire::new(client, request.to_acquire(), &mut on_queued)
+            .reporting_unused(NOT_STARTED);
+
+        // The margin must fit into the leases, which can be shorter than `--ttl`.
+        let stop_before = |leases: &[Lease]| Some(self.fit_stop_before(stop_before, leases));
+        match progress.show_during(acquire.guard(stop_before, interrupt)).await {
+            Ok(lock) => Ok(lock),
+            Err(AcquireError::Failed(failure)) => Err(self.acquire_error(&request, failure)),
+            Err(AcquireError::Unused(error)) if request.tick.is_some() => {
+                let message = format!("{error}\n{TICK_NOT_STARTED}");
+                Err(CliError::from(error).with_message(message))
             }
-
-            // No other command uses the new id.
-            let has_new_id = true;
-            let acquire = waiting::acquire(
-                client,
-                &request,
-                has_new_id,
-                |is_frozen| probe.wait(is_frozen),
-                withdrawn.run_until_cancelled(interruption(context.signals, terminal)),
-            );
-            let (unused_leases, error) = match acquire.await {
-                WaitEnd::Granted(leases, trust) => {
-                    // The margin must fit into the leases, which can be shorter than `--ttl`.
-                    let stop_before = Some(self.fit_stop_before(stop_before, &leases));
-
-                    // After a failure, `keep_for_job` releases nothing; that is decided below.
-                    match client.keep_for_job(leases.clone(), trust, stop_before).await {
-                        Ok(lock) => return Ok(lock),
-                        Err(error) => (leases, error),
-                    }
-                }
-                WaitEnd::Failed(failure) if failure.is_late_grant() => {
-                    // The lock was already lost when its grant arrived, so no lease is returned.
-                    (Vec::new(), failure)
-                }
-                WaitEnd::Failed(failure) => {
-                    let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
-                    if failure.has_dropped_out() && wait_left_ms > 0 {
-                        continue;
-                    }
-
-                    // A request with a higher build number (`--ci`, `--build`) ends the waits of
-                    // older builds as soon as it queues, even a wait to join the holder's own
-                    // grant. A new request to join is rejected only if the newer build was granted
-                    // the lock, so send one. `None` compares as less, so this retries once for each
-                    // higher build number.
-                    let newer_build = match &failure {
-                        ClientError::Refused(problem) => problem.newer_build,
-                        _ => None,
-                    };
-                    if request.holder.is_some() && newer_build > superseded_by {
-                        superseded_by = newer_build;
-                        continue;
-                    }
-                    return Err(self.acquire_error(&request, failure, had_late_grant));
-                }
-                WaitEnd::Interrupted(error) => return Err(error),
-            };
-
-            if self.once_per.is_some() {
-                // The grant has taken the tick.
-                waiting::report_unused(context.client, lease_ids_of(&unused_leases)).await;
-                return Err(unstarted_tick(error));
+            Err(AcquireError::Unused(error)) => {
+                waiting::finish_release(client).await;
+                Err(error.into())
             }
-
-            // The failure report keeps the release from counting as a successful run.
-            let mut reported = unused_leases.clone();
-            if client.retries_after(&error) {
-                omit_joined(client, &request, &mut reported).await;
+            Err(AcquireError::Interrupted { by: signal, is_cancelled }) => {
+                Err(waiting::interrupted_error(&request, signal, is_cancelled))
             }
-            waiting::report_unused(context.client, lease_ids_of(&reported)).await;
-            waiting::discard_grant(client, &unused_leases, error).await?;
-            had_late_grant = true;
         }
     }
 
-    /// Returns the error of a failed acquire.
-    fn acquire_error(
-        &self,
-        request: &LockRequest,
-        failure: ClientError,
-        had_late_grant: bool,
-    ) -> CliError {
-        // With `--if-held skip`, a rejection would count as a job that someone else does.
-        if had_late_grant && let Some(error) = failure.after_late_grant() {
-            return CliError::unknown(error.to_string());
-        }
-
+    /// Returns the error of a failed request.
+    fn acquire_error(&self, request: &LockRequest, failure: ClientError) -> CliError {
         // The lock may have been granted, but without a lease id this process cannot release it.
         if let ClientError::Unknown(reason) = &failure
             && !failure.is_cluster_replaced()
@@ -357,30 +305,6 @@ impl RunArgs {
     }
 }
 
-/// Removes the leases that have joined another grant of the named holder. A failure would stay with
-/// that grant even if the next attempt succeeds. If the cluster does not tell, all leases stay.
-async fn omit_joined(client: &Client, request: &LockRequest, leases: &mut Vec<Lease>) {
-    if let Some(holder_name) = &request.holder
-        && !leases.is_empty()
-        && let Ok(others) = OtherLeases::read(&client.holder(holder_name), leases).await
-    {
-        leases.retain(|own| others.on(&own.lock).all(|other| other.lease.token != own.token));
-    }
-}
-
-fn lease_ids_of(leases: &[Lease]) -> Vec<String> {
-    leases.iter().map(|lease| lease.lease_id.clone()).collect()
-}
-
-/// Returns the error of a scheduled run whose grant cannot be used.
-fn unstarted_tick(error: ClientError) -> CliError {
-    let message = format!("{error}\n{TICK_NOT_STARTED}");
-    if error.is_late_grant() {
-        return CliError::unknown(message);
-    }
-    CliError::from(error).with_message(message)
-}
-
 /// Returns the message for a rejected request if an enclosing `oarlock run` blocks it.
 async fn describe_nesting(
     client: &Client,
@@ -388,7 +312,7 @@ async fn describe_nesting(
     error: &CliError,
 ) -> Option<String> {
     // `nesting::check` has rejected the request before it was sent, and has named the run.
-    if error.message.ends_with(NESTING_ADVICE) {
+    if error.is_held_by_caller() {
         return Some(error.message.clone());
     }
 

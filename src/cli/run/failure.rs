@@ -95,7 +95,7 @@ impl Failure {
         let result = if self.keeps_lock || (lock_delay.is_some() && lock.is_held()) {
             retrier.retry(&lock, send).await
         } else {
-            let timed_out = || Err(ClientError::Unknown("the request timed out".to_owned()));
+            let timed_out = || Err(ClientError::Unknown("the request timed out".into()));
             timeout_at(deadline, send()).await.unwrap_or_else(|_| timed_out())
         };
         let error = match result {

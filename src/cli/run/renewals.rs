@@ -1,17 +1,15 @@
 //! Logs when `oarlock run` cannot renew its lock.
 //!
 //! The guard retries a renewal silently until it gives the lock up. Without this warning, the first
-//! sign of an outage in the job's log would be the SIGTERM. The guard does not expose its errors,
-//! so once its renewal is overdue, this module sends one renewal itself and reports the result.
+//! sign of an outage in the job's log would be the SIGTERM.
 
 use std::future::pending;
 use std::time::Duration;
 
 use oarlock_client::{Client, LockGuard, since_boot};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::cli::output::time_format::span;
-use crate::cli::run::finish::as_lease_end;
 use crate::cli::run::log_line;
 use crate::cli::run::supervise::lock_names;
 
@@ -44,7 +42,7 @@ pub(super) async fn report_failures(client: &Client, lock: &LockGuard, stop_befo
 }
 
 /// Waits until the guard's next renewal is overdue, and describes why renewing fails. Returns
-/// `None` if renewing works, or if the lease has ended, which is reported as a loss.
+/// `None` for a lease that needs no renewals.
 async fn diagnose_overdue(
     client: &Client,
     lock: &LockGuard,
@@ -59,14 +57,12 @@ async fn diagnose_overdue(
     let eighth = lost_at.saturating_sub(since_boot()) / 8;
     sleep(5 * eighth).await;
 
-    // The guard does not expose its errors, so one more renewal is sent here to learn the reason.
-    let lease_id = &lock.leases().first()?.lease_id;
-    let reason = match timeout(eighth.max(TIMEOUT_MIN), client.renew(lease_id)).await {
-        Ok(Ok(_)) => return None,
-        Ok(Err(error)) if as_lease_end(error.clone()).is_some() => return None,
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => client.quorum_hint().unwrap_or("the request timed out").to_owned(),
-    };
+    // Without an error, the renewal may only be slow.
+    if lock.renewal_error().is_none() {
+        sleep(eighth.max(TIMEOUT_MIN)).await;
+    }
+    let silence = || client.quorum_hint().unwrap_or("the request timed out").to_owned();
+    let reason = lock.renewal_error().unwrap_or_else(silence);
 
     let names = lock_names(lock);
     let time_left = span(lost_at.saturating_sub(since_boot()));

@@ -92,12 +92,14 @@ fn is_temporary(error: &ClientError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use oarlock_client::{Cause, Reason};
+
     use super::*;
 
     #[test]
     fn request_above_feature_level_of_cluster_is_not_retried() {
-        let unreachable = |reason: &str| ClientError::Unreachable(reason.to_owned());
-        assert!(is_temporary(&unreachable("connection refused")));
-        assert!(!is_temporary(&unreachable("rejected until all nodes are upgraded: level 7")));
+        assert!(is_temporary(&ClientError::Unreachable("connection refused".into())));
+        let reason = Reason::new(Cause::NotUpgraded, "level 7");
+        assert!(!is_temporary(&ClientError::Unreachable(reason)));
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::lease_deadline::Trust;
 use crate::request::id::request_id;
-use crate::wire::Lease;
+use crate::wire::{AcquireManyRequest, Lease, WithTerms};
 
 /// Whether the client generated the request ID of an acquire or the application supplied it. The
 /// cleanup after a canceled acquire depends on it, because the application may retry with its own
@@ -30,6 +30,16 @@ impl IdSource {
         }
         *request_id = Some(self::request_id());
         Self::Generated
+    }
+
+    /// Like [`Self::of`], for a request that may be that of a named holder.
+    pub(crate) fn of_request(request: &mut WithTerms<AcquireManyRequest>) -> Self {
+        // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
+        let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
+        match Self::of(&mut request.request.request_id) {
+            Self::Generated if is_persistent => Self::Holder,
+            id_source => id_source,
+        }
     }
 
     /// Computes the local deadline of a lease that was granted to such a request.

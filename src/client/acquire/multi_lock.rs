@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use oarlock_core::timing::CLIENT_GRACE_MS;
 
-use crate::acquire::cleanup::PendingAcquire;
-use crate::acquire::cluster_wait::Queued;
+use crate::acquire::cancellation::PendingAcquire;
+use crate::acquire::cluster_wait::{OnQueued, Queued};
+use crate::acquire::encoded::EncodedAcquire;
 use crate::acquire::id_source::IdSource;
-use crate::acquire::local_wait::EncodedAcquire;
 use crate::acquire::route::acquire_by_route;
-use crate::acquire::self_conflict::explain_self_conflict;
 use crate::acquire::validation::check_acquire_many;
+use crate::call::Call;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
@@ -27,36 +27,18 @@ impl Client {
     pub async fn acquire_locks(
         &self,
         mut request: WithTerms<AcquireManyRequest>,
-        mut on_queued: impl FnMut(Queued) + Send,
+        on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), ClientError> {
-        let mut id_source = IdSource::of(&mut request.request.request_id);
+        let id_source = IdSource::of_request(&mut request);
 
         // The grace period keeps the request queued while the client reconnects to another node.
         request.request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
 
-        // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
-        let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
-        if is_persistent && id_source == IdSource::Generated {
-            id_source = IdSource::Holder;
-        }
-
-        // A success or a definite failure disarms `pending`.
-        let mut pending = PendingAcquire::new(self, id_source, || request.clone());
-        if request.terms.once.is_some() {
-            // `once` grants the lock once per tick of a scheduled job. A release would record a
-            // successful run, although the job has not started.
-            pending.disarm();
-        }
-        let on_queued = |queued: Queued| {
-            pending.record_queued(&queued);
-            on_queued(queued);
-        };
-        let result = acquire_by_route(pending.client(), &request, id_source, on_queued).await;
-
-        match &result {
-            Ok(_) => pending.disarm(),
-            Err(failure) => pending.record_error(failure),
-        }
+        let call = self.waiting_call(Duration::from_millis(request.request.wait_ms.unwrap_or(0)));
+        let mut pending = PendingAcquire::new(self, &call, id_source, || request.clone());
+        let result =
+            acquire_by_route(self, &call, &request, id_source, &pending.listener(on_queued)).await;
+        pending.record_result(&result);
         result
     }
 
@@ -64,9 +46,10 @@ impl Client {
     /// the leases and the earliest of their local deadlines.
     pub(crate) async fn acquire_all(
         &self,
+        call: &Call,
         request: &WithTerms<AcquireManyRequest>,
         id_source: IdSource,
-        mut on_queued: impl FnMut(Queued) + Send,
+        on_queued: OnQueued<'_>,
     ) -> Result<(Leases, Trust), ClientError> {
         check_acquire_many(&request.request).map_err(ClientError::Refused)?;
 
@@ -75,10 +58,10 @@ impl Client {
             body: encode(request)?,
             wait: Duration::from_millis(request.request.wait_ms.unwrap_or(0)),
             id_source,
-            key: self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str())),
         };
-        let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
-        let granted: Leases = decode(status, &body).map_err(explain_self_conflict)?;
+        let key = self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str()));
+        let ((status, body), sent_at) = self.send_acquire(call, acquire, key, on_queued).await?;
+        let granted: Leases = decode(status, &body)?;
 
         // A short TTL makes later renewals try another node sooner.
         for lease in &granted.leases {

@@ -1,8 +1,9 @@
 //! Chooses the endpoint of an acquire. A plain single lock uses the single-lock endpoint, which is
 //! faster.
 
-use crate::acquire::cluster_wait::Queued;
+use crate::acquire::cluster_wait::OnQueued;
 use crate::acquire::id_source::IdSource;
+use crate::call::Call;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
@@ -11,20 +12,21 @@ use crate::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Leases, Term
 /// Sends an acquire to the endpoint for its form. Retries must have the same form.
 pub(crate) async fn acquire_by_route(
     client: &Client,
+    call: &Call,
     request: &WithTerms<AcquireManyRequest>,
     id_source: IdSource,
-    on_queued: impl FnMut(Queued) + Send,
+    on_queued: OnQueued<'_>,
 ) -> Result<(Leases, Trust), ClientError> {
     if request.terms == Terms::default()
         && let [claim] = request.request.locks.as_slice()
     {
         let single_request = to_single_lock(claim, &request.request);
         let (lease, lease_deadline) =
-            client.acquire_one(&claim.name, &single_request, id_source, on_queued).await?;
+            client.acquire_one(call, &claim.name, &single_request, id_source, on_queued).await?;
         return Ok((Leases { leases: vec![lease] }, lease_deadline));
     }
 
-    client.acquire_all(request, id_source, on_queued).await
+    client.acquire_all(call, request, id_source, on_queued).await
 }
 
 /// Converts a multi-lock request, whose only lock is `claim`, to the single-lock form.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::error::{ClientError, HELD_BY_CALLER};
+use crate::error::ClientError;
 use crate::wire::{Lease, Problem};
 
 /// A grant. The owner distinguishes equal fencing tokens of different clusters.
@@ -65,7 +65,10 @@ pub(crate) fn explain_self_conflict(mut error: ClientError) -> ClientError {
         && matches!(problem.kind.as_str(), "lock-held" | "wait-timeout")
         && is_held_by_this_process(problem)
     {
-        problem.detail.push_str(HELD_BY_CALLER);
+        problem.is_held_by_caller = true;
+        problem
+            .detail
+            .push_str("; this process holds the lock itself, and locks are not reentrant");
     }
     error
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use oarlock_core::timing::CLIENT_GRACE_MS;
 
-use crate::acquire::cleanup::PendingAcquire;
-use crate::acquire::cluster_wait::Queued;
+use crate::acquire::cancellation::PendingAcquire;
+use crate::acquire::cluster_wait::OnQueued;
+use crate::acquire::encoded::EncodedAcquire;
 use crate::acquire::id_source::IdSource;
-use crate::acquire::local_wait::EncodedAcquire;
 use crate::acquire::route::to_multi_lock;
-use crate::acquire::self_conflict::explain_self_conflict;
 use crate::acquire::validation::check_acquire;
 use crate::api::locks::lock_path;
+use crate::call::Call;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
@@ -46,15 +46,12 @@ impl Client {
 
         // `pending` takes the multi-lock form, and the route leads back to the single-lock
         // endpoint.
-        let mut pending = PendingAcquire::new(self, id_source, || to_multi_lock(name, &request));
-        let on_queued = |queued: Queued| pending.record_queued(&queued);
-
-        let result = pending.client().acquire_one(name, &request, id_source, on_queued).await;
-
-        match &result {
-            Ok(_) => pending.disarm(),
-            Err(failure) => pending.record_error(failure),
-        }
+        let call = self.waiting_call(Duration::from_millis(request.wait_ms.unwrap_or(0)));
+        let mut pending =
+            PendingAcquire::new(self, &call, id_source, || to_multi_lock(name, &request));
+        let result =
+            self.acquire_one(&call, name, &request, id_source, &pending.listener(drop)).await;
+        pending.record_result(&result);
         result
     }
 
@@ -62,21 +59,20 @@ impl Client {
     /// the client may assume that it holds it. The caller is responsible for any cleanup.
     pub(crate) async fn acquire_one(
         &self,
+        call: &Call,
         name: &str,
         request: &AcquireRequest,
         id_source: IdSource,
-        mut on_queued: impl FnMut(Queued) + Send,
+        on_queued: OnQueued<'_>,
     ) -> Result<(Lease, Trust), ClientError> {
         check_acquire(name, request).map_err(ClientError::Refused)?;
 
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
-
-        // Acquires of the same lock share a queue in this process while no connection is free.
         let key = self.lock_key([name]);
-        let acquire = EncodedAcquire { path: &path, body: encode(request)?, wait, id_source, key };
-        let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
-        let lease: Lease = decode(status, &body).map_err(explain_self_conflict)?;
+        let acquire = EncodedAcquire { path: &path, body: encode(request)?, wait, id_source };
+        let ((status, body), sent_at) = self.send_acquire(call, acquire, key, on_queued).await?;
+        let lease: Lease = decode(status, &body)?;
 
         // A short TTL makes later renewals try another node sooner.
         self.observe_ttl(lease.ttl_ms);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hyper::Method;
 
 use crate::client::Client;
-use crate::error::{ClientError, response_error};
+use crate::error::ClientError;
 use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::json::encode;
 use crate::wire::{Cluster, Leader, LeaderRequest, Level, Stoppages};
@@ -41,10 +41,7 @@ impl Client {
         let mut request =
             ApiRequest::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
         request.is_success_body = |body| body.starts_with(b"# ");
-        let (status, body) = self.execute(&request).await?;
-        if !status.is_success() {
-            return Err(response_error(status, &body));
-        }
+        let (_status, body) = self.execute(&self.call(), &request).await?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
+use crate::call::Call;
 use crate::client::Client;
 use crate::clock::since_boot;
 use crate::error::ClientError;
@@ -19,16 +20,17 @@ use crate::wire::{
 impl Client {
     /// Renews a lease, and returns it with its new local deadline.
     pub async fn renew(&self, lease_id: &str) -> Result<(Lease, Trust), ClientError> {
-        let (lease, lease_deadline, _body) = self.renew_with_body(lease_id).await?;
+        let (lease, lease_deadline, _body) = self.renew_with_body(&self.call(), lease_id).await?;
         Ok((lease, lease_deadline))
     }
 
     /// Renews a lease. Returns its new local deadline, and any competing request for the lock.
     pub(crate) async fn renew_with_details(
         &self,
+        call: &Call,
         lease_id: &str,
     ) -> Result<(Trust, Option<Wanted>), ClientError> {
-        let (_lease, lease_deadline, body) = self.renew_with_body(lease_id).await?;
+        let (_lease, lease_deadline, body) = self.renew_with_body(call, lease_id).await?;
 
         // The response has the fields of `Wanted` only while other clients wait. A second pass over
         // the body costs less than `serde(flatten)`, which first copies every field into a map.
@@ -37,10 +39,14 @@ impl Client {
     }
 
     /// Like [`Client::renew`], but also returns the body of the response.
-    async fn renew_with_body(&self, lease_id: &str) -> Result<(Lease, Trust, Bytes), ClientError> {
+    async fn renew_with_body(
+        &self,
+        call: &Call,
+        lease_id: &str,
+    ) -> Result<(Lease, Trust, Bytes), ClientError> {
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/renew", utf8_percent_encode(lease_id, QUERY));
-        let (lease, body) = self.send_renewal::<Lease>(&path).await?;
+        let (lease, body) = self.send_renewal::<Lease>(call, &path).await?;
         self.observe_ttl(lease.ttl_ms);
 
         // Any time in the queue was spent before this request, and does not extend the deadline.

@@ -32,7 +32,7 @@ impl Client {
     /// Renews a session, and with it all its leases.
     pub async fn renew_session(&self, session_id: &str) -> Result<Session, ClientError> {
         let path = format!("/v1/sessions/{}/renew", utf8_percent_encode(session_id, QUERY));
-        let (session, _body) = self.send_renewal::<Session>(&path).await?;
+        let (session, _body) = self.send_renewal::<Session>(&self.call(), &path).await?;
         self.observe_ttl(Some(session.ttl_ms));
         Ok(session)
     }

@@ -408,7 +408,10 @@ async fn scheduled_start_that_loses_its_lock_reports_failure() {
         let (address, node) = node(vec![grant.clone(), renewal, (400, BAD_REQUEST.into())]).await;
         let client = client(vec![address]);
         let result = client.once("a", Duration::from_secs(10)).await;
-        assert!(result.as_ref().is_err_and(ClientError::is_late_grant), "{result:?}");
+        assert!(
+            result.as_ref().is_err_and(|error| error.has_cause(crate::Cause::LateGrant)),
+            "{result:?}"
+        );
         let requests = node.await.expect("the node does not panic");
         assert!(requests[2].starts_with("POST /v1/failures"), "{requests:?}");
     }
@@ -484,6 +487,7 @@ async fn unfinished_lookup_is_named_in_error() {
     let errors = tokio::join!(client.renew("0"), client.lock("a").acquire());
     for error in [errors.0.err(), errors.1.err()] {
         let Some(ClientError::Unreachable(reason)) = error else { panic!("{error:?}") };
+        let reason = reason.to_string();
         assert!(reason.contains(&format!("the DNS lookup of {host} has not finished")), "{reason}");
     }
 }
@@ -508,7 +512,8 @@ async fn token_is_not_sent_in_plaintext_to_remote_host() {
         let elsewhere = here.replace("127.0.0.1", host);
         let client = with_token(vec![elsewhere.clone()], |config| config);
         let refused = client.cluster().await;
-        let Err(ClientError::Insecure(reason)) = refused else { panic!("{refused:?}") };
+        let Err(error @ ClientError::Insecure(_)) = refused else { panic!("{refused:?}") };
+        let reason = error.to_string();
         assert!(reason.contains(&elsewhere) && reason.contains("--ca"), "{reason}");
     }
     let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
@@ -546,6 +551,7 @@ async fn client_without_endpoints_fails_immediately() {
     ];
     for failure in failures {
         let Some(ClientError::Unreachable(reason)) = failure else { panic!("{failure:?}") };
+        let reason = reason.to_string();
         assert_eq!(reason, "no endpoint is configured");
     }
 }

@@ -12,17 +12,18 @@ use oarlock_core::timing::{HEDGE_DELAY, WATCH_IDLE_TIMEOUT};
 use percent_encoding::utf8_percent_encode;
 use tokio::time::sleep;
 
+use crate::call::Call;
 use crate::client::Client;
 use crate::error::{ClientError, response_error};
 use crate::net::url::{QUERY, parameter};
 use crate::stream::WatchEvent;
+use crate::transport::attempt_log::AttemptLog;
 use crate::transport::backoff::jitter;
 use crate::transport::connection::{
     AttemptError, EVENT_STREAM, HttpConnection, accepting_events, is_streamed_success, request_head,
 };
-use crate::transport::copies::CopyTracker;
 use crate::transport::event_stream::{EventStream, StreamError, StreamEvent};
-use crate::transport::hedge::{AttemptContext, AttemptLog, deadline_after, hedge};
+use crate::transport::hedge::{AttemptContext, hedge};
 
 /// Maximum delay before reopening a stream. Prevents a busy loop if a node closes each stream
 /// immediately.
@@ -206,21 +207,16 @@ impl Watch<'_> {
 
     /// Opens a stream at any node, with another identity if the nodes reject the current one.
     async fn connect(&self) -> Result<WatchStream, ClientError> {
-        let is_rejected = |result: &Result<WatchStream, ClientError>| {
-            result.as_ref().is_err_and(ClientError::is_unauthenticated)
-        };
-        self.client
-            .retry_unauthenticated(|| self.connect_with_current_identity(), is_rejected)
-            .await
+        let call = &self.client.call();
+        self.client.send_authenticated(call, || self.connect_with_current_identity(call)).await
     }
 
-    async fn connect_with_current_identity(&self) -> Result<WatchStream, ClientError> {
-        let deadline = deadline_after(self.client.options.deadline);
+    async fn connect_with_current_identity(&self, call: &Call) -> Result<WatchStream, ClientError> {
         let is_write = false;
         let mut hedge_config =
-            self.client.hedge_config(deadline, HEDGE_DELAY, WATCH_IDLE_TIMEOUT, is_write);
+            self.client.hedge_config(call.deadline(), HEDGE_DELAY, WATCH_IDLE_TIMEOUT, is_write);
         hedge_config.is_local = true;
-        let mut attempt_log = AttemptLog::new(CopyTracker::default());
+        let mut attempt_log = AttemptLog::new(call);
 
         let (_node, result) =
             hedge(&self.client.nodes, hedge_config, &mut attempt_log, |context| {
@@ -265,7 +261,7 @@ impl Watch<'_> {
         let (status, body) = self.client.classify(response)?;
         let error = response_error(status, &body);
         if status.is_server_error() {
-            Err(AttemptError::NotApplied(error.to_string()))
+            Err(AttemptError::NotApplied(error.to_reason()))
         } else {
             Ok(OpenResult::Rejected(error))
         }

@@ -149,11 +149,6 @@ impl Credentials {
         jwt::find_all(bearer).next().map(str::to_owned)
     }
 
-    /// Whether the client presents the last accepted JWT instead of its latest JWT.
-    pub(crate) fn is_falling_back(&self) -> bool {
-        self.current.identity().jwt_fallback.presented().is_some()
-    }
-
     /// Whether the identity has a source that can replace it.
     pub(crate) fn can_change(&self) -> bool {
         self.source.is_some()

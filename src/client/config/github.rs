@@ -157,7 +157,7 @@ impl TokenRequest {
         let options = DialOptions::default();
         let mut connection = HttpConnection::open(endpoint, options, identity, Arc::default())
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| error.into_reason().to_string())?;
 
         let head = request_head(&Method::GET, target)
             .header(ACCEPT, "application/json")
@@ -165,7 +165,7 @@ impl TokenRequest {
         let response = connection
             .send(head, &Bytes::new(), &SendState::default())
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| error.into_reason().to_string())?;
 
         // An error never quotes the response, so its body is not needed.
         let status = response.status();

@@ -1,22 +1,16 @@
-//! The builder for self-renewing locks: acquire options, waiting and cancellation.
+//! The builder for self-renewing locks, with their acquire options.
 
+use std::future::pending;
 use std::time::Duration;
 
-use oarlock_core::limits::LONG_WAIT_MS_MAX;
-use oarlock_core::timing::{CLIENT_GRACE_MS, HEDGE_DELAY};
-use tokio::time::sleep;
-
-use crate::acquire::cleanup::PendingAcquire;
-use crate::acquire::cluster_wait::{Queued, queuing_wait_ms};
-use crate::acquire::id_source::IdSource;
-use crate::acquire::route::acquire_by_route;
+use crate::acquire::cluster_wait::Queued;
+use crate::acquire::encoded::queuing_wait_ms;
 use crate::client::Client;
-use crate::clock::{ms, since_boot};
+use crate::clock::ms;
 use crate::error::ClientError;
+use crate::lock::acquire_loop::Acquire;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
-use crate::lock::keep_alive::LateRelease;
-use crate::request::id::request_id;
 use crate::wire::{AcquireManyRequest, ClaimRequest, Metadata, Mode, Terms, TtlMs, WithTerms};
 
 /// Default TTL.
@@ -65,7 +59,6 @@ impl Client {
         let request = AcquireManyRequest {
             locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
-            grace_ms: Some(CLIENT_GRACE_MS),
             metadata: Some(Metadata::new()),
             ..AcquireManyRequest::default()
         };
@@ -246,120 +239,20 @@ impl LockBuilder {
     ///
     /// Dropping this future leaves the queue and releases any grant in a background task, which
     /// [`Client::given_back`] waits for.
-    pub async fn acquire(mut self) -> Result<LockGuard, ClientError> {
-        let deadline = since_boot().saturating_add(self.wait);
-        self.client = self.client.for_acquire(deadline);
-
-        // A wait can end in the cluster before the deadline, and then continues with a new request.
-        let mut remaining = deadline.saturating_sub(since_boot());
-        let mut had_late_grant = false;
-        loop {
-            let wait = remaining.min(Duration::from_millis(LONG_WAIT_MS_MAX));
-            let result = self.acquire_with_new_request(wait).await;
-
-            remaining = deadline.saturating_sub(since_boot());
-            match result {
-                Ok(Some(guard)) => return Ok(guard),
-                // The grant was already lost when it arrived (a late grant), so try again. Once the
-                // time for that is over, `acquire_with_new_request` returns an error instead.
-                Ok(None) => had_late_grant = true,
-                // A request without a wait would fail with `lock-held`, and hide how the wait ended.
-                Err(error) if error.has_dropped_out() && ms(remaining) > 0 => {}
-                Err(error) if had_late_grant => {
-                    return Err(error.after_late_grant().unwrap_or(error));
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Sends one acquire with a new request id, and wraps its grant in a guard. Returns `None` if
-    /// the grant was already lost when it arrived (a late grant) and there is time for the caller
-    /// to try again. `wait` is this request's part of the whole wait.
-    async fn acquire_with_new_request(
-        &mut self,
-        wait: Duration,
-    ) -> Result<Option<LockGuard>, ClientError> {
-        let request = self.new_request(wait);
-
-        // No other call has this request id.
-        let id_source = IdSource::Generated;
-
-        // When dropped, `pending` leaves the queue and releases any grant, unless it is disarmed.
-        let mut pending = PendingAcquire::new(&self.client, id_source, || request.clone());
-        let on_queued = |queued: Queued| {
-            pending.record_queued(&queued);
-            (self.on_queued)(queued);
-        };
-        let acquiring = acquire_by_route(pending.client(), &request, id_source, on_queued);
-
-        // If the lock is requested in a session, renew the session so that it survives the wait.
-        let result = tokio::select! {
-            biased;
-            result = acquiring => result,
-            never = keep_session(&self.client, &self.request, wait) => never,
-        };
-
-        // After a definite failure, there is nothing to clean up.
-        let (granted, lease_deadline) = match result {
-            Ok(grant) => grant,
-            Err(failure) => {
-                pending.record_error(&failure);
-                if !failure.is_late_grant() {
-                    return Err(failure);
-                }
-                // The lease expired before a node could respond, so there is nothing to release.
-                // `discard_grant` only decides whether there is time for another attempt.
-                let leases_to_release = &[];
-                return self.client.discard_grant(leases_to_release, failure).await.map(|()| None);
-            }
-        };
-        // A dropped `pending` cleans up only if it knows that the request may have taken effect.
-        pending.record_grant();
-
-        // Until the grant has a guard or is released, dropping this future must release the locks.
-        let (client, leases) = (&self.client, granted.leases);
-        let result = match client.confirm_grant(&leases, lease_deadline, self.stop_before).await {
-            Ok(trust) => {
-                Ok(Some(client.start_guard(leases, trust, self.stop_before, LateRelease::Harmless)))
-            }
-            Err(error) => client.discard_grant(&leases, error).await.map(|()| None),
-        };
-        pending.disarm();
-        result
-    }
-
-    /// Completes the builder's request with a wait, a new request id and the default owner.
-    fn new_request(&self, wait: Duration) -> WithTerms<AcquireManyRequest> {
-        let mut request = self.request.clone();
+    pub async fn acquire(self) -> Result<LockGuard, ClientError> {
+        let Self { client, mut request, options, wait, stop_before, mut on_queued } = self;
         request.wait_ms = Some(queuing_wait_ms(ms(wait)));
-        request.request_id = Some(request_id());
 
         // A lock in a session has the session's TTL, and by default its owner.
         if request.session_id.is_some() {
             request.ttl_ms = TtlMs::Absent;
         } else {
-            let has_holder = self.options.holder.is_some();
-            default_owner::set_owner(&mut request, has_holder, &self.client.options.identity);
+            let has_holder = options.holder.is_some();
+            default_owner::set_owner(&mut request, has_holder, &client.options.identity);
         }
 
-        WithTerms { request, terms: self.options.clone() }
+        let request = WithTerms { request, terms: options };
+        let mut acquire = Acquire::new(&client, request, &mut *on_queued);
+        Ok(acquire.guard(|_| stop_before, pending::<!>()).await?)
     }
-}
-
-/// Renews a session during the wait for a lock. Afterwards the guard renews it.
-async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Duration) -> ! {
-    if let Some(session_id) = &request.session_id
-        && !wait.is_zero()
-    {
-        loop {
-            let interval = match client.renew_session(session_id).await {
-                Ok(session) => Duration::from_millis(session.ttl_ms) / 3,
-                // Retry soon. If the session has ended, the acquire fails too, and reports that.
-                Err(_) => HEDGE_DELAY,
-            };
-            sleep(interval).await;
-        }
-    }
-    std::future::pending().await
 }

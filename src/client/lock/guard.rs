@@ -79,7 +79,7 @@ impl Client {
         trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        match self.confirm_grant(&leases, trust, stop_before).await {
+        match self.confirm_grant(&self.call(), &leases, trust, stop_before).await {
             Ok(trust) => Ok(self.start_guard(leases, trust, stop_before, LateRelease::Harmful)),
             Err(error) => {
                 // The caller gets no guard that could release the locks. If this fails too, they
@@ -100,7 +100,7 @@ impl Client {
         late_release: LateRelease,
     ) -> LockGuard {
         let lease_ids = lease_ids_of(&leases);
-        let client = self.after_acquire();
+        let client = self.clone();
         let (keep_alive, state) = KeepAlive::new(client.clone(), lease_ids, trust, stop_before);
         let (release_sender, release_receiver) = oneshot::channel();
         // Only a test cluster pushes revocations, which the task matches by fencing token.
@@ -161,6 +161,12 @@ impl LockGuard {
 
         // The keep-alive task reports nothing while its runtime is blocked, so check the clock too.
         !state.is_overdue()
+    }
+
+    /// Why the current renewal has not succeeded yet, if an attempt has already failed.
+    #[doc(hidden)]
+    pub fn renewal_error(&self) -> Option<String> {
+        self.state.borrow().renewal_error.clone()
     }
 
     /// Reports other clients that wait for these locks, so that the application can yield. The
@@ -427,6 +433,7 @@ mod tests {
     fn overdue_state(is_at_max_hold: bool) -> GuardState {
         let now = since_boot();
         GuardState {
+            renewal_error: None,
             lease_deadline: Trust::new(now, 0, Some(1_000)),
             assume_lost_at: Some(now),
             is_at_max_hold,

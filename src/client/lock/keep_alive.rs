@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::acquire::cleanup::CleanupGuard;
+use crate::call::{Call, RESEND_INTERVAL};
 use crate::client::Client;
 use crate::clock::{ms, since_boot, sleep_until};
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
-use crate::transport::hedge::RESEND_INTERVAL;
 use crate::wire::{FailureRequest, Lease, Problem, Wanted, WorkResult};
 
 /// Renewal interval for a lock without a TTL, which serves only to detect a force-release.
@@ -112,6 +112,8 @@ pub(crate) struct GuardState {
     /// hold time.
     pub(crate) is_at_max_hold: bool,
     pub(crate) loss: Option<Loss>,
+    /// The last error since the last successful renewal.
+    pub(crate) renewal_error: Option<String>,
     /// Another client's request for one of the locks.
     pub(crate) competing_request: Option<Wanted>,
 }
@@ -136,6 +138,7 @@ impl GuardState {
             assume_lost_at,
             is_at_max_hold: false,
             loss: None,
+            renewal_error: None,
             competing_request,
         }
     }
@@ -386,26 +389,28 @@ impl KeepAlive {
 
     /// Performs one renewal. The lock is lost if that has not succeeded by `plan.lost_at`.
     async fn renew(&self, plan: RenewalPlan) -> Result<Renewed, Loss> {
-        // While a request gets no response, the client resends it on new connections.
-        let client = Client { resend_interval: plan.resend_interval(), ..self.client.clone() };
-        let mut last_error = None;
+        let client = &self.client;
         // The times are measured since boot, so zero sends the first attempt immediately.
         let mut send_at = Duration::ZERO;
 
         loop {
             let renewal = async {
                 sleep_until(send_at).await;
+                // While a request gets no response, the client resends it on new connections.
+                let mut call = client.call();
+                call.resend_interval = plan.resend_interval();
                 // Space the retries, so that an error that returns at once causes no busy loop.
-                send_at = since_boot() + client.resend_interval / 2;
-                Box::pin(renew_all(client.clone(), Arc::clone(&self.lease_ids))).await
+                send_at = since_boot() + call.resend_interval / 2;
+                Box::pin(renew_all(client, &call, &self.lease_ids)).await
             };
             let result = tokio::select! {
                 // The deadline goes first. After a process pause, the guard may already have
                 // reported the loss, and a late response must not undo that.
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
-                    let reason = last_error.unwrap_or_else(|| describe_silence(&client));
-                    return Err(self.state.borrow().loss_by_timeout(reason));
+                    let state = self.state.borrow();
+                    let reason = state.renewal_error.clone().unwrap_or_else(|| describe_silence(client));
+                    return Err(state.loss_by_timeout(reason));
                 }
                 result = renewal => result,
             };
@@ -418,7 +423,12 @@ impl KeepAlive {
                 // The lease may still be held after any other error, so retry until `lost_at`.
                 Err(error) => error,
             };
-            last_error = Some(error.to_string());
+
+            // This wakes no receiver, because each change counts as a renewal.
+            self.state.send_if_modified(|state| {
+                state.renewal_error = Some(error.to_string());
+                false
+            });
 
             // Without a source for another certificate, every retry would fail too.
             if error.is_certificate_rejected() && !client.nodes.credentials.can_change() {
@@ -461,26 +471,26 @@ pub(crate) fn lease_ids_of(leases: &[Lease]) -> Arc<[String]> {
 /// Renews leases concurrently. Returns their earliest local deadline and, if other requests wait
 /// for these locks, one competing request.
 pub(crate) async fn renew_all(
-    client: Client,
-    lease_ids: Arc<[String]>,
+    client: &Client,
+    call: &Call,
+    lease_ids: &[String],
 ) -> Result<Renewed, ClientError> {
     // Most guards have one lease, which needs no further task.
-    if let [lease_id] = &*lease_ids {
-        return client.renew_with_details(lease_id).await;
+    if let [lease_id] = lease_ids {
+        return client.renew_with_details(&call.follow_up(), lease_id).await;
     }
 
     let mut renewals = JoinSet::new();
-    for lease_id in lease_ids.iter() {
-        let client = client.clone();
-        let lease_id = lease_id.clone();
-        renewals.spawn(async move { client.renew_with_details(&lease_id).await });
+    for lease_id in lease_ids {
+        let (client, call, lease_id) = (client.clone(), call.follow_up(), lease_id.clone());
+        renewals.spawn(async move { client.renew_with_details(&call, &lease_id).await });
     }
 
     // The guard needs all of its locks, so the first error fails the whole renewal.
     let mut deadlines = Vec::new();
     let mut competing_requests = Vec::new();
     while let Some(joined) = renewals.join_next().await {
-        let result = joined.map_err(|error| ClientError::Unknown(error.to_string()))?;
+        let result = joined.map_err(|error| ClientError::Unknown(error.to_string().into()))?;
         let (lease_deadline, competing_request) = result?;
         deadlines.push(lease_deadline);
         competing_requests.extend(competing_request);
@@ -525,7 +535,7 @@ pub(crate) async fn release_all(client: &Client, lease_ids: &[String]) -> Result
         let error = match joined {
             Ok(Ok(_released)) => continue,
             Ok(Err(error)) => error,
-            Err(join_error) => ClientError::Unknown(join_error.to_string()),
+            Err(join_error) => ClientError::Unknown(join_error.to_string().into()),
         };
         if result.is_ok() {
             result = Err(error);

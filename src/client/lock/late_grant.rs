@@ -4,25 +4,20 @@
 //! or a slow response can use it up. Such a grant is renewed first. If the lock counts as lost even
 //! then, it is a *late grant*: a failed attempt, which the call releases before it tries again with
 //! a new request id. Once its wait plus the client's timeout has passed, the call fails with
-//! [`ClientError::Unknown`]. That deadline, which [`Client::for_acquire`] sets, covers every request.
+//! [`ClientError::Unknown`].
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
-
+use crate::call::Call;
+use crate::cause::Cause;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
-use crate::lock::keep_alive::{counts_as_lost, lease_ids_of, release_all, renew_all};
-use crate::transport::backoff::jitter;
+use crate::lock::keep_alive::{counts_as_lost, lease_ids_of, renew_all};
 use crate::wire::Lease;
 
-/// Time limit for releasing a grant that cannot be used, if no further attempt follows.
+/// Time limit for giving back a request or a grant that the caller does not get.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before another attempt. A very short maximum hold time makes every grant late, and would
-/// otherwise cause a busy loop.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Renews new leases if little of their local deadline `trust` is left, and returns the
@@ -30,12 +25,13 @@ impl Client {
     /// would report a loss at once.
     pub(crate) async fn confirm_grant(
         &self,
+        call: &Call,
         leases: &[Lease],
         mut trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<Trust, ClientError> {
         if needs_initial_renewal(leases, trust) {
-            let renewal = Box::pin(renew_all(self.clone(), lease_ids_of(leases))).await;
+            let renewal = Box::pin(renew_all(self, call, &lease_ids_of(leases))).await;
             match renewal {
                 Ok((new_deadline, _waiter_for_these_locks)) => trust = new_deadline,
                 // A grant with enough time left survives an outage, as any held lock does.
@@ -49,66 +45,39 @@ impl Client {
         }
         Ok(trust)
     }
+}
 
-    /// Checks a grant that no guard will renew, and returns its local deadline. It is renewed only
-    /// if it would otherwise count as lost. Fails for a late grant, and releases nothing.
-    #[doc(hidden)]
-    pub async fn confirm_unguarded_grant(
-        &self,
-        leases: &[Lease],
-        trust: Trust,
-    ) -> Result<Trust, ClientError> {
-        if !counts_as_lost(trust, None) {
-            return Ok(trust);
+/// Whether an acquire failed because the lock was already lost when its grant arrived, or had
+/// expired before a node could respond.
+pub(crate) fn is_late_grant(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(problem) => {
+            problem.kind == "lease-gone" && problem.how.as_deref() == Some("expired")
         }
-        self.confirm_grant(leases, trust, None).await
+        _ => error.has_cause(Cause::LateGrant),
     }
+}
 
-    /// Whether an acquire whose grant cannot be used because of `error` makes another attempt. Only
-    /// a late grant is worth one. The client must come from [`Client::for_acquire`].
-    #[doc(hidden)]
-    pub fn retries_after(&self, error: &ClientError) -> bool {
-        error.is_late_grant()
-            && self.acquire_deadline.is_some_and(|deadline| Instant::now() + RETRY_DELAY < deadline)
-    }
+/// Whether a request has dropped out of the queue, because no node was reachable for longer than its
+/// grace period. A release does not count, because it cancels the wait on purpose.
+pub(crate) fn has_dropped_out(error: &ClientError) -> bool {
+    let ClientError::Refused(problem) = error else { return false };
+    matches!(problem.kind.as_str(), "lease-gone" | "lease-unknown")
+        && problem.how.as_deref() != Some("released")
+}
 
-    /// Releases the leases of a grant that cannot be used because of `error`. Returns `Ok` if the
-    /// caller must acquire again, and otherwise the caller's error. At the deadline of the acquire,
-    /// the release continues in the background; see [`Client::given_back`].
-    #[doc(hidden)]
-    pub async fn discard_grant(
-        &self,
-        leases: &[Lease],
-        error: ClientError,
-    ) -> Result<(), ClientError> {
-        // If the release fails, the locks are free after their TTL.
-        let (client, lease_ids) = (self.after_acquire(), lease_ids_of(leases));
-        let (result_sender, result_receiver) = oneshot::channel();
-        self.spawn_cleanup(async move {
-            let _ = result_sender.send(release_all(&client, &lease_ids).await);
-        });
-
-        // Another attempt must not overtake the release, or the caller's own lease would block it.
-        let mut wait_until = self.deadline(Duration::ZERO);
-        if !error.is_late_grant() {
-            wait_until = wait_until.min(Instant::now() + RELEASE_TIMEOUT);
+/// Returns the error of a late grant in place of this one, for a call that has discarded such a
+/// grant, if that is the real cause. The grant has used up the time of the next attempt. Its minimum
+/// hold time or lock-delay may also be what blocks the call, and the caller must not conclude that
+/// another client does the work.
+pub(crate) fn after_late_grant(error: &ClientError) -> Option<ClientError> {
+    let is_consequence = match error {
+        ClientError::Refused(problem) => {
+            matches!(problem.kind.as_str(), "lock-held" | "wait-timeout")
         }
-        let _ = timeout_at(wait_until, result_receiver).await;
-
-        if self.retries_after(&error) {
-            sleep(jitter(RETRY_DELAY)).await;
-            return Ok(());
-        }
-        match error {
-            // The cluster reports an expired grant as `lease-gone`. Every late grant must reach the
-            // caller as `ClientError::Unknown`, like one that this client has detected by its local
-            // deadline.
-            ClientError::Refused(_) if error.is_late_grant() => {
-                Err(ClientError::late_grant(&error.to_string()))
-            }
-            error => Err(error),
-        }
-    }
+        _ => error.is_outage(),
+    };
+    is_consequence.then(|| ClientError::late_grant(&format!("the next attempt failed: {error}")))
 }
 
 /// Whether the local deadline leaves less than 90 % of the leases' remaining time. That happens
@@ -124,6 +93,6 @@ fn needs_initial_renewal(leases: &[Lease], lease_deadline: Trust) -> bool {
 
 /// Converts the error of an initial renewal to that of a late grant, if another acquire may succeed.
 fn classify_failed_renewal(error: ClientError) -> ClientError {
-    let is_late = error.has_dropped_out() || error.is_outage();
+    let is_late = has_dropped_out(&error) || error.is_outage();
     if is_late { ClientError::late_grant(&format!("its renewal failed: {error}")) } else { error }
 }

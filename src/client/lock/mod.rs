@@ -4,10 +4,11 @@
 //! module does both for the application, on top of `acquire` and `api`.
 //!
 //! ```text
-//!  builder ── acquires ──> guard <── deadline, loss ── keep_alive ── renews ──> node
+//!  builder ──> acquire_loop ──> guard <── deadline, loss ── keep_alive ── renews ──> node
 //! ```
 //!
-//! - `builder` collects the options of a lock, and acquires it.
+//! - `builder` collects the options of a lock.
+//! - `acquire_loop` acquires until it has a grant that is still held. The CLI uses it too.
 //! - `late_grant` rejects a grant that arrives so late that the lock already counts as lost.
 //! - `guard` is the application's handle: it has the fencing token, and reports a loss.
 //! - `keep_alive` is the background task of a guard. `loss_timer` reports the loss in time even if
@@ -15,6 +16,7 @@
 //! - `election` and `once` use a guard for leader election and for scheduled jobs.
 //! - `named_holder` has the locks that outlive the process, which no task renews.
 
+pub(crate) mod acquire_loop;
 pub(crate) mod builder;
 pub(crate) mod default_owner;
 pub(crate) mod election;

@@ -1,19 +1,19 @@
 //! Named holders, whose locks outlive the process that acquired them.
 
 use std::fmt;
+use std::future::pending;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
-use oarlock_core::timing::CLIENT_GRACE_MS;
 use percent_encoding::utf8_percent_encode;
 
-use crate::acquire::cluster_wait::{Queued, queuing_wait_ms};
-use crate::acquire::id_source::IdSource;
+use crate::acquire::cluster_wait::Queued;
+use crate::acquire::encoded::queuing_wait_ms;
 use crate::client::Client;
-use crate::clock::{ms, since_boot};
+use crate::clock::ms;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
+use crate::lock::acquire_loop::Acquire;
 use crate::lock::default_owner;
 use crate::net::url::{PATH, QUERY, parameter};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
@@ -129,63 +129,10 @@ impl HolderClient {
         request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), ClientError> {
-        let mut remaining_ms = request.request.wait_ms.unwrap_or_default();
-        let deadline = since_boot().saturating_add(Duration::from_millis(remaining_ms));
-        let client = self.client.for_acquire(deadline);
-
-        // A request that drops out of the queue during an outage is queued again. Not so with the
-        // caller's own id: the ended lease may then be the result of an earlier call.
-        let has_callers_id = request.request.request_id.is_some();
-        let mut may_queue_again = !has_callers_id;
-        let mut request = self.with_holder_name(request);
-        request.request.grace_ms.get_or_insert(CLIENT_GRACE_MS);
-
-        let mut id_source = if has_callers_id { IdSource::Application } else { IdSource::Holder };
-        let mut had_late_grant = false;
-
-        loop {
-            // A take-over revokes the current holders. The server reads one that waits for exactly
-            // an hour (`WAIT_MS_MAX`) as having no time limit, so add a millisecond.
-            let mut wait_ms = remaining_ms.min(LONG_WAIT_MS_MAX);
-            if remaining_ms == WAIT_MS_MAX && request.terms.take_over.is_some() {
-                wait_ms += 1;
-            }
-            request.request.wait_ms = Some(wait_ms);
-
-            let result = client.acquire_all(&request, id_source, &mut on_queued).await;
-            id_source = IdSource::Holder;
-            match result {
-                Ok((granted, trust)) => {
-                    match client.confirm_unguarded_grant(&granted.leases, trust).await {
-                        Ok(trust) => return Ok((granted, trust)),
-                        // Other jobs of the holder may rely on the leases, so none is released.
-                        Err(error) if may_queue_again => {
-                            // With an empty list, `discard_grant` only fails if no retry is due.
-                            client.discard_grant(&[], error).await?;
-                            had_late_grant = true;
-                        }
-                        Err(error) => return Err(error),
-                    }
-                }
-                // The grant expired before a node could respond.
-                Err(failure) if may_queue_again && failure.is_late_grant() => {
-                    client.discard_grant(&[], failure).await?;
-                    had_late_grant = true;
-                }
-                Err(failure) => {
-                    if !failure.has_dropped_out() || !may_queue_again || since_boot() >= deadline {
-                        let late_grant = failure.after_late_grant().filter(|_| had_late_grant);
-                        return Err(late_grant.unwrap_or(failure));
-                    }
-                }
-            }
-
-            // With the old id, the cluster would only repeat the result of the old request. The new
-            // id is not the caller's, so the exception for that id no longer applies.
-            remaining_ms = ms(deadline.saturating_sub(since_boot()));
-            request.request.request_id = Some(request_id());
-            may_queue_again = true;
-        }
+        let mut acquire =
+            Acquire::new(&self.client, self.with_holder_name(request), &mut on_queued);
+        let (leases, trust) = acquire.leases(pending::<!>()).await?;
+        Ok((Leases { leases }, trust))
     }
 
     /// Acquires the locks if they are free, and otherwise queues the holder and returns. It stays
@@ -195,12 +142,13 @@ impl HolderClient {
         request: WithTerms<AcquireManyRequest>,
     ) -> Result<Enqueued, ClientError> {
         let mut request = self.with_holder_name(request);
+        request.request.request_id.get_or_insert_with(request_id);
         request.request.wait_ms = None;
         request.terms.background = Some(true);
 
         let api_request =
             ApiRequest::new(Method::POST, "/v1/locks", encode(&request)?, RetryPolicy::Hedged);
-        let (status, body) = self.client.execute(&api_request).await?;
+        let (status, body) = self.client.execute(&self.client.call(), &api_request).await?;
         if status == StatusCode::ACCEPTED {
             decode(status, &body).map(Enqueued::Waiting)
         } else {
@@ -289,13 +237,12 @@ impl HolderClient {
         self.client.send(Method::POST, RELEASE_PATH, encode(&request)?, RetryPolicy::Hedged).await
     }
 
-    /// Adds the holder's name to a request, and a request id if it has none.
+    /// Adds the holder's name to a request.
     fn with_holder_name(
         &self,
         mut request: WithTerms<AcquireManyRequest>,
     ) -> WithTerms<AcquireManyRequest> {
         request.terms.holder = Some(self.name.clone());
-        request.request.request_id.get_or_insert_with(request_id);
         request
     }
 }

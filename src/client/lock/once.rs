@@ -1,20 +1,18 @@
 //! Runs a scheduled job once per tick, although multiple hosts start it.
 
+use std::future::pending;
 use std::time::Duration;
 
-use tokio::time::timeout;
-
 use crate::client::Client;
-use crate::clock::{ms, since_boot};
+use crate::clock::ms;
 use crate::error::ClientError;
 use crate::host::with_host;
 use crate::lease_deadline::Trust;
+use crate::lock::acquire_loop::{Acquire, AcquireError};
 use crate::lock::builder::TTL;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
 use crate::lock::keep_alive::LateRelease;
-use crate::lock::keep_alive::{lease_ids_of, release_or_report};
-use crate::lock::late_grant::RELEASE_TIMEOUT;
 use crate::wire::{
     AcquireManyRequest, ClaimRequest, Lease, Once, Problem, Terms, TtlMs, WithTerms,
 };
@@ -54,7 +52,6 @@ impl Client {
         name: impl Into<String>,
         every: Duration,
     ) -> Result<Option<LockGuard>, ClientError> {
-        let client = self.for_acquire(since_boot());
         let mut request = AcquireManyRequest {
             locks: vec![ClaimRequest { name: name.into(), ..ClaimRequest::default() }],
             ttl_ms: TtlMs::Ms(ms((every / 2).clamp(TTL, TTL_MAX))),
@@ -67,31 +64,20 @@ impl Client {
         let options = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
 
         // A tick never queues, so the callback for queue positions is empty.
-        match client.acquire_locks(WithTerms { request, terms: options }, |_| {}).await {
-            Ok((granted, lease_deadline)) => {
-                // Start the guard, with the default notice of a loss (`None`). This fails with
-                // `Unknown` if the grant is already lost, and the tick is then used up.
-                let lease_ids = lease_ids_of(&granted.leases);
-                let error = match client.keep_for_job(granted.leases, lease_deadline, None).await {
-                    Ok(guard) => return Ok(Some(guard.failing_on_drop())),
-                    Err(ClientError::Unknown(reason)) => ClientError::Unknown(format!(
-                        "{reason}; to run this tick, acquire the lock without `once`"
-                    )),
-                    Err(error) => error,
-                };
-
-                // Other starts must not take the tick for running. If this fails, the lease expires.
-                let report = release_or_report(&client, &lease_ids, Some("the job did not start"));
-                let _ = timeout(RELEASE_TIMEOUT, report).await;
-                Err(error)
+        let mut on_queued = drop;
+        let mut acquire = Acquire::new(self, WithTerms { request, terms: options }, &mut on_queued)
+            .reporting_unused("the job did not start");
+        match acquire.guard(|_| None, pending::<!>()).await {
+            Ok(guard) => Ok(Some(guard.failing_on_drop())),
+            Err(AcquireError::Failed(ClientError::Refused(problem))) if is_tick_taken(&problem) => {
+                Ok(None)
             }
-            Err(ClientError::Refused(problem)) if is_tick_taken(&problem) => Ok(None),
-            // The grant expired before a node could respond. Report that as `Unknown`, like any
-            // grant that is lost when it arrives.
-            Err(failure) if failure.is_late_grant() => {
-                Err(ClientError::late_grant(&failure.to_string()))
+            // The grant has used up the tick.
+            Err(AcquireError::Unused(ClientError::Unknown(reason))) => {
+                let advice = "to run this tick, acquire the lock without `once`";
+                Err(ClientError::Unknown(reason.reword(|why| format!("{why}; {advice}"))))
             }
-            Err(failure) => Err(failure),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -104,7 +90,7 @@ impl Client {
         trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        let trust = self.confirm_grant(&leases, trust, stop_before).await?;
+        let trust = self.confirm_grant(&self.call(), &leases, trust, stop_before).await?;
         Ok(self.start_guard(leases, trust, stop_before, LateRelease::Harmless))
     }
 }

@@ -16,7 +16,7 @@ use oarlock_text::text;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::error::describe_io_error;
+use crate::cause::Reason;
 use crate::host::{CacheEntry, with_host};
 
 /// Time to wait for a lookup before the kept addresses are used.
@@ -25,7 +25,7 @@ const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 impl CacheEntry {
     fn replace_addresses(&mut self, addresses: Vec<SocketAddr>) {
         if addresses.is_empty() {
-            self.error = Some("the name has no address".to_owned());
+            self.error = Some("the name has no address".into());
         }
 
         // A retry starts at the next address. If a name server rotates them too, the same address
@@ -38,13 +38,15 @@ impl CacheEntry {
     }
 
     /// Says why the name has no address, or returns `None` if it has one.
-    fn problem(&self, host: &str) -> Option<String> {
+    fn problem(&self, host: &str) -> Option<Reason> {
         if !self.addresses.is_empty() {
             return None;
         }
         Some(match &self.error {
-            Some(reason) => format!("the DNS lookup of {host} failed: {reason}"),
-            None => format!("the DNS lookup of {host} has not finished"),
+            Some(reason) => {
+                reason.clone().reword(|why| format!("the DNS lookup of {host} failed: {why}"))
+            }
+            None => format!("the DNS lookup of {host} has not finished").into(),
         })
     }
 }
@@ -58,7 +60,7 @@ fn entry_of(name: &str) -> watch::Sender<CacheEntry> {
 
 /// Resolves `host:port` to at least one address. Waits for up to `time_limit` if the name has never
 /// been resolved. The error names the lookup.
-pub async fn resolve(address: &str, time_limit: Duration) -> Result<Vec<SocketAddr>, String> {
+pub async fn resolve(address: &str, time_limit: Duration) -> Result<Vec<SocketAddr>, Reason> {
     if let Ok(literal) = address.parse() {
         return Ok(vec![literal]);
     }
@@ -94,7 +96,7 @@ pub(crate) fn prefetch(address: &str) {
 }
 
 /// Says why `host:port` has no address, if it has been looked up without success so far.
-pub(crate) fn lookup_problem(address: &str) -> Option<String> {
+pub(crate) fn lookup_problem(address: &str) -> Option<Reason> {
     let (host, _port) = split_name(address)?;
     let sender = entry_of(host);
     let entry = sender.borrow();
@@ -143,7 +145,7 @@ fn publish(entry: &watch::Sender<CacheEntry>, result: io::Result<Vec<SocketAddr>
                 if error.kind() == io::ErrorKind::NotFound {
                     entry.addresses.clear();
                 }
-                entry.error = Some(describe_io_error(&error));
+                entry.error = Some(Reason::of_io_error(&error));
             }
         }
     });
@@ -216,6 +218,9 @@ mod tests {
         let host = format!("{}.invalid", "a".repeat(64));
         let error =
             resolve(&format!("{host}:7"), LIMIT).await.expect_err("the host has no address");
-        assert!(error.starts_with(&format!("the DNS lookup of {host} failed: ")), "{error}");
+        assert!(
+            error.to_string().starts_with(&format!("the DNS lookup of {host} failed: ")),
+            "{error}"
+        );
     }
 }

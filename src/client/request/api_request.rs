@@ -13,6 +13,7 @@ use crate::request::classify::is_decision;
 use crate::request::json::is_acquire_body;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{AttemptError, BodyCheck, RawResponse, request_head};
+use crate::transport::nodes::Channel;
 
 /// Specifies whether and how a request may be sent more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,7 @@ pub(crate) struct ApiRequest<'a> {
     /// is for an acquire.
     pub(crate) is_success_body: BodyCheck,
     pub(crate) is_acquire: bool,
+    pub(crate) channel: Channel,
 }
 
 impl<'a> ApiRequest<'a> {
@@ -69,6 +71,7 @@ impl<'a> ApiRequest<'a> {
             wait_ends_at: None,
             is_success_body: is_acquire_body,
             is_acquire: false,
+            channel: Channel::Calls,
         }
     }
 
@@ -83,8 +86,11 @@ impl<'a> ApiRequest<'a> {
         result: Result<RawResponse, AttemptError>,
     ) -> Result<RawResponse, AttemptError> {
         match result {
-            Err(AttemptError::Busy(response)) if self.is_acquire && is_decision(&response) => {
-                Ok(response)
+            Err(AttemptError::Busy((status, body)))
+                if self.is_acquire
+                    && serde_json::from_slice(&body).is_ok_and(|problem| is_decision(&problem)) =>
+            {
+                Ok((status, body))
             }
             result => result,
         }

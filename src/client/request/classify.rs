@@ -3,8 +3,9 @@
 use hyper::StatusCode;
 
 use crate::auth::id_token::RefreshedIdToken;
+use crate::cause::{Cause, Reason};
 use crate::client::Client;
-use crate::error::{ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, STARTING};
+use crate::error::{ClientError, response_error};
 use crate::transport::connection::{AttemptError, RawResponse, gateway_error};
 use crate::wire::{Fate, Problem};
 
@@ -59,39 +60,32 @@ pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptErro
         return Ok((status, body));
     }
     if problem.outcome == Fate::Unknown {
-        return Err(AttemptError::Ambiguous(problem.detail));
+        return Err(AttemptError::Ambiguous(unavailable(&problem)));
     }
+    Err(AttemptError::NotApplied(unavailable(&problem)))
+}
 
-    // `ClientError::is_overloaded`, `may_be_unsupported` and `starting_reason` search the message for
-    // these prefixes.
-    let reason = match problem.kind.as_str() {
-        "overloaded" => format!("{OVERLOADED}{}", problem.detail),
-        "not-upgraded" => format!("{NOT_UPGRADED}{}", problem.detail),
-        "not-ready" if problem.starting => format!("{STARTING}{}", problem.detail),
-        _ => problem.detail,
+/// Says why a node cannot serve a request now.
+pub(crate) fn unavailable(problem: &Problem) -> Reason {
+    let (cause, label) = match problem.kind.as_str() {
+        "overloaded" => (Cause::Overloaded, "overloaded, retry later: "),
+        "not-upgraded" => (Cause::NotUpgraded, "rejected until all nodes are upgraded: "),
+        _ if problem.starting => (Cause::Starting, "still starting: "),
+        _ => (Cause::Unavailable, ""),
     };
-    Err(AttemptError::NotApplied(reason))
+    Reason::new(cause, &problem.detail).reword(|detail| format!("{label}{detail}"))
+}
+
+/// Passes a successful response through, and converts any other to its error.
+pub(crate) fn into_success((status, body): RawResponse) -> Result<RawResponse, ClientError> {
+    if status.is_success() { Ok((status, body)) } else { Err(response_error(status, &body)) }
 }
 
 /// Whether the state machine has rejected an acquire. It records such a rejection if the request has
 /// a wait of 1 ms, but not a 401 or the 429 of a quota.
-pub(crate) fn is_decision((status, body): &RawResponse) -> bool {
-    let Ok(Problem { kind, outcome, .. }) = serde_json::from_slice(body) else { return false };
+pub(crate) fn is_decision(Problem { kind, status, outcome, .. }: &Problem) -> bool {
     let is_full = kind.ends_with("-full") && kind != "answers-full";
-    outcome != Fate::Unknown && (is_full || matches!(status.as_u16(), 409 | 410 | 412))
-}
-
-/// Whether the body of an error response says that the node waits to bootstrap, join or restore.
-pub(crate) fn is_starting(body: &[u8]) -> bool {
-    serde_json::from_slice::<Problem>(body).is_ok_and(|problem| problem.starting)
-}
-
-/// Whether the nodes rejected the client's access token or certificate.
-pub(crate) fn is_unauthenticated(result: &Result<RawResponse, ClientError>) -> bool {
-    match result {
-        Ok((status, _)) => *status == StatusCode::UNAUTHORIZED,
-        Err(error) => error.is_unauthenticated(),
-    }
+    *outcome != Fate::Unknown && (is_full || matches!(status, 409 | 410 | 412))
 }
 
 /// Requests a new ID token, and returns a retryable error, if the body of a 401 response says that
@@ -110,10 +104,9 @@ fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptE
     id_token.refresh_early();
 
     // If no new token arrives in time, the user needs to know why the refreshes fail.
-    let reason = match id_token.error() {
-        Some(refresh_error) => format!("{ID_TOKEN_EXPIRED}{detail}; {refresh_error}"),
-        None => format!("{ID_TOKEN_EXPIRED}{detail}"),
-    };
+    let refresh_error = id_token.error().map_or_default(|error| format!("; {error}"));
+    let message = format!("waiting for a new ID token: {detail}{refresh_error}");
+    let reason = Reason::new(Cause::CredentialOutdated, message);
 
     // A token that expires during a wait leaves the request queued.
     if outcome == Fate::Unknown {

@@ -5,11 +5,11 @@
 //! hedged across nodes (see `transport::hedge`). All others go to one node at a time, after a
 //! liveness probe, so that a dead node does not make their outcome ambiguous.
 //!
-//! `classify` separates final responses from failures that another node may not have. Once an
-//! attempt of a write is ambiguous, running out of attempts yields `ClientError::Unknown` instead
-//! of `ClientError::Unreachable`, which promises that nothing was applied.
+//! `classify` separates final responses from failures that another node may not have. Every call
+//! passes through `authenticate`, which handles a 401, and asks the call for its final error.
 
 pub(crate) mod api_request;
+pub(crate) mod authenticate;
 pub(crate) mod classify;
 pub(crate) mod id;
 pub(crate) mod json;

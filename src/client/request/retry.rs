@@ -13,31 +13,27 @@ use serde::de::DeserializeOwned;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
+use crate::call::Call;
 use crate::client::Client;
-use crate::clock::ms;
+use crate::clock::{deadline_after, ms};
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
-use crate::request::classify::{classify, is_unauthenticated};
+use crate::request::classify::{classify, into_success};
 use crate::request::json::{decode, is_body_of};
+use crate::transport::attempt_log::AttemptLog;
 use crate::transport::backoff::Backoff;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, read_response,
 };
-use crate::transport::hedge::{
-    AttemptContext, AttemptLog, HedgeConfig, deadline_after, hedge, no_response_message,
-};
+use crate::transport::hedge::{AttemptContext, HedgeConfig, hedge, no_response_message};
 use crate::transport::multiplex::can_multiplex;
-use crate::transport::nodes::Nodes;
+use crate::transport::nodes::{Channel, Nodes};
 
 /// Minimum hedging delay for renewals. With less, most renewals would be sent twice.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Hedging delays per TTL, so that a renewal can skip multiple unresponsive nodes in time.
 const HEDGES_PER_TTL: u32 = 8;
-
-/// Maximum number of retries after a 401: one with a reloaded identity, one with the last accepted
-/// JWT, and one in case a new JWT ends that fallback immediately.
-const IDENTITY_RETRIES_MAX: usize = 3;
 
 /// Detects a dead reused connection. If the request is dropped without a response after its hedging
 /// delay, or the connection breaks, later requests to the endpoint use new connections.
@@ -88,7 +84,7 @@ impl Client {
     ) -> Result<T, ClientError> {
         let mut request = ApiRequest::new(method, path, body, retry_policy);
         request.is_success_body = is_body_of::<T>;
-        let (status, response_body) = self.execute(&request).await?;
+        let (status, response_body) = self.execute(&self.call(), &request).await?;
         decode(status, &response_body)
     }
 
@@ -96,13 +92,15 @@ impl Client {
     /// lease expires. Returns the decoded response and its body.
     pub(crate) async fn send_renewal<T: DeserializeOwned>(
         &self,
+        call: &Call,
         path: &str,
     ) -> Result<(T, Bytes), ClientError> {
         let mut request = ApiRequest::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
         request.hedge_delay = Duration::from_millis(self.renewal_hedge_ms.load(Relaxed));
         request.is_success_body = is_body_of::<T>;
+        request.channel = Channel::Renewals;
 
-        let (status, body) = self.execute(&request).await?;
+        let (status, body) = self.execute(call, &request).await?;
         Ok((decode(status, &body)?, body))
     }
 
@@ -139,67 +137,30 @@ impl Client {
         }
     }
 
-    /// Sends a request under its retry policy, and returns the final response, which may be a
-    /// rejection.
+    /// Sends a request under its retry policy, and returns its successful response.
     pub(crate) async fn execute(
         &self,
+        call: &Call,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
-        let send = || self.execute_with_current_identity(request);
-        self.retry_unauthenticated(send, is_unauthenticated).await
-    }
-
-    /// Runs a request, and runs it again with another identity if the nodes reject the current one.
-    pub(crate) async fn retry_unauthenticated<T, F: Future<Output = Result<T, ClientError>>>(
-        &self,
-        send: impl Fn() -> F,
-        is_rejected: impl Fn(&Result<T, ClientError>) -> bool,
-    ) -> Result<T, ClientError> {
-        self.nodes.refresh_identity_if_due();
-
-        let mut retries = 0;
-        let mut was_ambiguous = false;
-        loop {
-            // Read the generation first: another task may replace the identity during the request.
-            let generation = self.nodes.credentials.generation();
-            let mut result = send().await;
-            if was_ambiguous {
-                result = result.map_err(ClientError::after_ambiguous_attempt);
+        let send = || async move {
+            if request.retry_policy == RetryPolicy::Hedged {
+                return self.send_hedged(call, request).await;
             }
-            if !is_rejected(&result) || retries == IDENTITY_RETRIES_MAX {
-                return result;
-            }
-
-            // The nodes would reject the same identity again.
-            let is_replaced = self.nodes.replace_rejected_identity(generation).await;
-            if !is_replaced {
-                return result;
-            }
-            retries += 1;
-            was_ambiguous = matches!(result, Err(ClientError::Unknown(_)));
-        }
-    }
-
-    async fn execute_with_current_identity(
-        &self,
-        request: &ApiRequest<'_>,
-    ) -> Result<RawResponse, ClientError> {
-        // The box keeps this rare case from enlarging the future of every request.
-        if request.retry_policy != RetryPolicy::Hedged {
-            return Box::pin(self.send_sequentially(request)).await;
-        }
-
-        let (response, _has_other_copies) = self.send_hedged(request).await?;
-        Ok(response)
+            // The box keeps this rare case from enlarging the future of every request.
+            Box::pin(self.send_sequentially(call, request)).await
+        };
+        self.send_authenticated(call, send).await
     }
 
     /// Sends a request to the preferred node, and copies to further nodes while it is slow
-    /// (hedging). Also returns whether another copy of it may still take effect.
+    /// (hedging). Returns its successful response.
     pub(crate) async fn send_hedged(
         &self,
+        call: &Call,
         request: &ApiRequest<'_>,
-    ) -> Result<(RawResponse, bool), ClientError> {
-        let deadline = self.deadline(Duration::ZERO);
+    ) -> Result<RawResponse, ClientError> {
+        let deadline = call.request_deadline(Duration::ZERO);
         let _permit = self.wait_for_permit(request.lane, deadline).await?;
 
         let mut hedge_config =
@@ -209,15 +170,15 @@ impl Client {
         hedge_config.wait_ends_at = request.wait_ends_at;
         hedge_config.is_local = request.is_local();
         if request.lane == Lane::Holding {
-            hedge_config.resend_interval = Some(self.resend_interval);
+            hedge_config.resend_interval = Some(call.resend_interval);
         }
 
-        let mut attempt_log = self.attempt_log();
+        let mut attempt_log = AttemptLog::new(call);
         let (_node, response) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
             self.attempt_request(request, context)
         })
         .await?;
-        Ok((response, attempt_log.is_ambiguous))
+        into_success(response)
     }
 
     /// Waits until the budget of concurrent requests allows another one in this lane.
@@ -227,7 +188,7 @@ impl Client {
         deadline: Instant,
     ) -> Result<SemaphorePermit<'_>, ClientError> {
         let result = self.nodes.request_budget.wait_for_permit(lane, deadline).await;
-        result.map_err(|reason| ClientError::Unreachable(self.nodes.binding.explain(reason)))
+        result.map_err(|reason| ClientError::Unreachable(self.nodes.binding.explain(reason.into())))
     }
 
     /// Sends a request to one node, on its multiplexed connection if possible. Otherwise it waits
@@ -299,7 +260,7 @@ impl Client {
 
         // The connection exists only after several requests were in flight at once, and it can
         // close at any time. In both cases nothing was sent.
-        let connection = self.nodes.multiplexed_connection(node)?;
+        let connection = self.nodes.multiplexed_connection(node, request.channel)?;
         let response = connection.send(
             &request.method,
             request.path,
@@ -357,7 +318,7 @@ impl Client {
         &self,
         lane: Lane,
         deadline: Instant,
-        attempt_log: &mut AttemptLog,
+        attempt_log: &mut AttemptLog<'_>,
     ) -> Result<(usize, HttpConnection), ClientError> {
         // The probe opens the connection for the caller's request, and so uses that request's lane.
         let mut request = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
@@ -405,15 +366,16 @@ impl Client {
     /// concurrent, that response could arrive first.
     async fn send_sequentially(
         &self,
+        call: &Call,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
-        let deadline = self.deadline(Duration::ZERO);
+        let deadline = call.request_deadline(Duration::ZERO);
 
         // Limit the concurrent requests of this kind (lane), so that a burst cannot starve
         // renewals.
         let _permit = self.wait_for_permit(request.lane, deadline).await?;
 
-        let mut attempt_log = self.attempt_log();
+        let mut attempt_log = AttemptLog::new(call);
         let mut backoff = Backoff::new();
         let hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, ATTEMPT_TIMEOUT, request.is_write());
@@ -426,12 +388,12 @@ impl Client {
             let error = match self.attempt_on(&mut connection, request, deadline).await {
                 // Another membership change is in progress. It can be this request's earlier
                 // attempt, so the rejection does not show that nothing was applied.
-                Ok(response) if attempt_log.is_ambiguous && is_members_busy(&response) => {
+                Ok(response) if call.may_be_applied() && is_members_busy(&response) => {
                     AttemptError::Busy(response)
                 }
                 Ok(response) => {
                     self.nodes.return_to_pool(node, connection);
-                    return Ok(response);
+                    return into_success(response);
                 }
                 Err(error) => error,
             };
@@ -439,7 +401,7 @@ impl Client {
             // A 429 for the request rate is retried after a pause, if there is time. The node is
             // healthy, so it keeps its rank.
             if let AttemptError::Busy(response) = &error
-                && attempt_log.pause_for_rate(node, response, &hedge_config)
+                && hedge_config.retries_after_pause(&mut attempt_log, node, response)
             {
                 continue;
             }
@@ -447,16 +409,16 @@ impl Client {
             // `Busy` is a 429: a limit is reached. Returning it tells the caller that nothing was
             // applied, so it is final only if no earlier attempt can have taken effect.
             if let AttemptError::Busy((status, body)) = &error
-                && !attempt_log.is_ambiguous
+                && !call.may_be_applied()
             {
                 return Err(response_error(*status, body));
             }
 
-            attempt_log.add(node, error.to_string());
-
             // The node may have received the request. That matters only for a write.
-            if error.is_ambiguous() {
-                attempt_log.is_ambiguous |= request.is_write();
+            let is_ambiguous = error.is_ambiguous() && request.is_write();
+            attempt_log.add(node, error.into_reason());
+            if is_ambiguous {
+                call.record_unresolved();
 
                 // The request may have been applied, and a retry would take effect again.
                 if request.retry_policy == RetryPolicy::Never {

@@ -213,6 +213,7 @@ async fn lost_grants_end_in_unknown_outcome_after_timeout() {
         node.is_forced.store(is_forced, Relaxed);
         let result = client.lock("lock0").acquire().await;
         let Err(ClientError::Unknown(reason)) = result else { panic!("{result:?}") };
+        let reason = reason.to_string();
         assert!(reason.contains("no work has started; use a longer TTL"), "{reason}");
         node.until("the lock is released", |node| !node.released().is_empty()).await;
     }
@@ -230,6 +231,7 @@ async fn call_that_its_own_lost_grant_blocks_ends_in_unknown_outcome() {
             client.lock("lock0").ttl(60 * TTL).acquire().await.map(drop)
         };
         let Err(ClientError::Unknown(reason)) = result else { panic!("{result:?}") };
+        let reason = reason.to_string();
         assert!(reason.contains("in its minimum hold"), "{reason}");
     }
 }

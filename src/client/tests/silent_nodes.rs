@@ -245,6 +245,7 @@ async fn non_idempotent_request_is_sent_once_to_live_node() {
     let torn = torn.await;
     let unknown = client_of(&[&torn, &good]).force_release("a", None, "why", None).await;
     let Err(ClientError::Unknown(why)) = unknown else { panic!("{unknown:?}") };
+    let why = why.to_string();
     assert!(why.contains(&torn.address), "{why}");
     assert_eq!(sent(&good), 1, "no other node gets it");
 }
@@ -393,7 +394,7 @@ async fn rejected_credential_does_not_finalize_rejection() {
 
     let result = client_of(&[&torn, &good]).acquire("a", request(0)).await;
     assert!(
-        matches!(&result, Err(ClientError::Unknown(why)) if why.contains("may still grant")),
+        matches!(&result, Err(ClientError::Unknown(why)) if why.to_string().contains("may still grant")),
         "{result:?}"
     );
 }
@@ -477,17 +478,20 @@ async fn error_lists_each_endpoint_with_reason() {
     let Err(ClientError::Unreachable(why)) = client.cluster().await else {
         panic!("expected `Unreachable`")
     };
+    let why = why.to_string();
     assert!(why.contains(&format!("{}: no response within 2 s", silent.address)), "{why}");
     assert!(why.contains(&format!("{closed}: Connection refused")), "{why}");
     assert!(!why.contains("quorum"), "a node reports its status without a quorum: {why}");
     let Err(ClientError::Unknown(why)) = client.renew("0").await else {
         panic!("the outcome of a sent request is unknown")
     };
+    let why = why.to_string();
     assert!(why.contains(&silent.address) && why.contains("may have lost its quorum"), "{why}");
     let client = Client::new(Options { endpoints: Vec::new(), deadline, ..Options::default() });
     let Err(ClientError::Unreachable(why)) = client.cluster().await else {
         panic!("expected `Unreachable`")
     };
+    let why = why.to_string();
     assert_eq!(why, "no endpoint is configured");
 }
 
@@ -500,6 +504,7 @@ async fn a_cluster_without_a_leader_is_not_flooded() {
     let Err(ClientError::Unreachable(why)) = client.acquire("a", request(0)).await else {
         panic!("no leader, and nothing done")
     };
+    let why = why.to_string();
     assert!(why.starts_with("no reachable node has a leader with a quorum ("), "{why}");
     // One minute of backoff that grows from 50 ms to 1 s.
     let asked = one.received().len() + two.received().len();

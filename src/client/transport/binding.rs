@@ -14,8 +14,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hyper::HeaderMap;
 
-use crate::error::RESTART_ADVICE;
+use crate::cause::{Cause, Reason};
 use crate::wire::ClusterId;
+
+const RESTART_ADVICE: &str = "if the cluster was replaced, restart this program";
 
 /// The client's attachment to one cluster, and to the clusters that are restored from it.
 #[derive(Debug, Default)]
@@ -110,14 +112,14 @@ impl ClusterBinding {
     }
 
     /// Completes the message of a call that has reached its deadline with [`Self::foreign_hint`].
-    pub(crate) fn explain(&self, message: String) -> String {
-        match self.state().last_foreign {
-            None => message,
-            Some(foreign) if message.contains(&foreign.to_string()) => {
-                format!("{message}; {RESTART_ADVICE}")
-            }
-            Some(foreign) => format!("{message}; {foreign}; {RESTART_ADVICE}"),
+    pub(crate) fn explain(&self, mut reason: Reason) -> Reason {
+        let Some(foreign) = self.state().last_foreign else { return reason };
+        if !reason.has_cause(Cause::WrongCluster) {
+            reason = reason.reword(|message| format!("{message}; {foreign}"));
         }
+        reason
+            .reword(|message| format!("{message}; {RESTART_ADVICE}"))
+            .with_causes_of(&Reason::new(Cause::ClusterReplaced, foreign.to_string()))
     }
 }
 

@@ -131,7 +131,7 @@ impl ConnectionBudget {
                 sleep(hedge_delay * YIELD_AFTER_DELAYS).await;
                 if budget.available_permits() == 0 {
                     // An attempt that still waits for a DNS lookup or a connection has no effect.
-                    let reason = "no response in time".to_owned();
+                    let reason = "no response in time".into();
                     if !send_state.was_sent() {
                         return Err(AttemptError::NotApplied(reason));
                     }

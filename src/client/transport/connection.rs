@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::auth::credentials::AcceptanceReport;
 use crate::auth::identity::Identity;
+use crate::cause::{Cause, Reason};
 use crate::error::{PROXY_LOGIN, response_error};
 use crate::net::dial::DialOptions;
 use crate::net::endpoint::Endpoint;
@@ -33,12 +34,12 @@ pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
 /// The failure of one attempt to send a client request to one node. The retry logic uses the
 /// variant to determine whether the request may have been applied.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum AttemptError {
     /// The request was not applied: it was never sent, or the node reported so.
-    NotApplied(String),
+    NotApplied(Reason),
     /// The request was sent, at least in part, and may have been applied.
-    Ambiguous(String),
+    Ambiguous(Reason),
     /// Sending to this endpoint would expose the access token. Never retried there.
     Insecure(String),
     /// The node rejected the client certificate before it read the request.
@@ -59,17 +60,13 @@ impl AttemptError {
     pub(crate) fn is_ambiguous(&self) -> bool {
         matches!(self, Self::Ambiguous(_) | Self::Foreign { is_rejection: false, .. })
     }
-}
 
-impl std::fmt::Display for AttemptError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    pub(crate) fn into_reason(self) -> Reason {
         match self {
-            Self::NotApplied(reason)
-            | Self::Ambiguous(reason)
-            | Self::Insecure(reason)
-            | Self::CertRejected(reason) => f.write_str(reason),
-            Self::Busy((status, body)) => response_error(*status, body).fmt(f),
-            Self::Foreign { cluster, .. } => cluster.fmt(f),
+            Self::NotApplied(reason) | Self::Ambiguous(reason) => reason,
+            Self::Insecure(message) | Self::CertRejected(message) => message.into(),
+            Self::Busy((status, body)) => response_error(status, &body).to_reason(),
+            Self::Foreign { cluster, .. } => Reason::new(Cause::WrongCluster, cluster.to_string()),
         }
     }
 }
@@ -136,11 +133,11 @@ pub(crate) struct HttpConnection {
 }
 
 pub(crate) fn not_applied(error: impl std::fmt::Display) -> AttemptError {
-    AttemptError::NotApplied(error.to_string())
+    AttemptError::NotApplied(error.to_string().into())
 }
 
 fn ambiguous(error: impl std::fmt::Display) -> AttemptError {
-    AttemptError::Ambiguous(error.to_string())
+    AttemptError::Ambiguous(error.to_string().into())
 }
 
 async fn start_http(
@@ -232,6 +229,9 @@ impl HttpConnection {
         let response = self.sender.send_request(request).await.map_err(|error| {
             match rejected_certificate_advice(&error) {
                 Some(advice) => AttemptError::CertRejected(advice.to_owned()),
+                None if error.is_parse() => {
+                    AttemptError::Ambiguous(Reason::new(Cause::NotHttp, error.to_string()))
+                }
                 None => ambiguous(&error),
             }
         })?;
@@ -305,7 +305,7 @@ pub(crate) fn gateway_error(status: StatusCode) -> AttemptError {
     if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
         return not_applied(PROXY_LOGIN);
     }
-    AttemptError::Ambiguous(format!("a proxy or gateway returned status {status}"))
+    ambiguous(format!("a proxy or gateway returned status {status}"))
 }
 
 /// Status and body of a complete response.

@@ -23,7 +23,7 @@
 //! other node accepts the certificate.
 //!
 //! A rejection for the request rate slows a request down instead of failing it. Every loop that
-//! sends attempts passes such a response to [`AttemptLog::pause_for_rate`], and starts its next
+//! sends attempts passes such a response to [`HedgeConfig::retries_after_pause`], and starts its next
 //! attempt through [`hedge`], which waits for the end of the pause.
 
 use std::future::{Future, poll_fn};
@@ -35,16 +35,15 @@ use std::time::Duration;
 use oarlock_text::jwt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::error::{CERTIFICATE_REJECTED, ClientError, response_error};
-use crate::net::dns;
-use crate::transport::backoff::{Backoff, RatePause};
+use crate::cause::Reason;
+use crate::clock::deadline_after;
+use crate::error::{ClientError, response_error};
+use crate::transport::attempt_log::AttemptLog;
+use crate::transport::backoff::Backoff;
 use crate::transport::budget::HEDGED_ATTEMPTS_MAX;
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
-use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
 
-/// Resend interval of a renewal or release, unless its lease has too little time for that.
-pub(crate) const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Concurrent attempts allowed even with fewer endpoints. One endpoint may be a load balancer or a
 /// DNS name for multiple nodes.
 const ATTEMPTS_MIN: usize = 3;
@@ -77,16 +76,23 @@ pub(crate) struct HedgeConfig {
 impl HedgeConfig {
     /// Whether another attempt of a write would probably be cut off by the deadline. That would
     /// turn a definite failure into an unknown outcome.
-    pub(crate) fn is_too_late(&self, attempt_log: &AttemptLog, now: Instant) -> bool {
+    pub(crate) fn is_too_late(&self, attempt_log: &AttemptLog<'_>, now: Instant) -> bool {
         // A read has no outcome to lose, and every request gets at least one attempt.
-        if !self.is_write || attempt_log.reasons.is_empty() {
+        if !self.is_write || attempt_log.is_empty() {
             return false;
         }
         now + self.attempt_time_min() > self.deadline
     }
 
-    /// Whether a request that was rejected for its rate may still be retried at this time.
-    fn allows_rate_retry(&self, retry_at: Instant) -> bool {
+    /// Postpones the next attempt if the response is a rejection for the request rate. Returns
+    /// whether the request should then be retried. If not, the response is like any other 429.
+    pub(crate) fn retries_after_pause(
+        &self,
+        attempt_log: &mut AttemptLog<'_>,
+        node: usize,
+        response: &RawResponse,
+    ) -> bool {
+        let Some(retry_at) = attempt_log.pause_for_rate(node, response) else { return false };
         match self.wait_ends_at {
             Some(wait_ends_at) => retry_at < wait_ends_at,
             None => retry_at + self.attempt_time_min() < self.deadline,
@@ -111,119 +117,14 @@ pub(crate) struct AttemptContext {
     pub(crate) send_state: Arc<SendState>,
 }
 
-/// The accumulated failures of one client request's attempts at different nodes. If no attempt
-/// succeeds, they determine the error and whether the outcome is unknown.
-#[derive(Debug, Default)]
-pub(crate) struct AttemptLog {
-    /// The last error of each node, in the order in which the nodes were tried.
-    reasons: Vec<(usize, String)>,
-    /// Whether an attempt without a definite response may still take effect.
-    pub(crate) is_ambiguous: bool,
-    rate_pause: RatePause,
-    /// Receives `is_ambiguous` when the request ends or is cancelled.
-    copies: CopyTracker,
-}
-
-impl Drop for AttemptLog {
-    fn drop(&mut self) {
-        if self.is_ambiguous {
-            self.copies.record_unresolved();
-        }
-    }
-}
-
-impl AttemptLog {
-    pub(crate) fn new(copies: CopyTracker) -> Self {
-        Self { reasons: Vec::new(), is_ambiguous: false, rate_pause: RatePause::default(), copies }
-    }
-
-    /// Records the failure of an attempt, which replaces any earlier failure of the same node.
-    pub(crate) fn add(&mut self, node: usize, reason: String) {
-        match self.reasons.iter_mut().find(|(failed_node, _)| *failed_node == node) {
-            Some((_, last_reason)) => *last_reason = reason,
-            None => self.reasons.push((node, reason)),
-        }
-    }
-
-    /// Postpones the next attempt if the response is a rejection for the request rate. Returns
-    /// whether the request should then be retried. If not, the response is like any other 429.
-    pub(crate) fn pause_for_rate(
-        &mut self,
-        node: usize,
-        response: &RawResponse,
-        config: &HedgeConfig,
-    ) -> bool {
-        let Some(retry_at) = self.rate_pause.start(response) else { return false };
-
-        let (status, body) = response;
-        self.add(node, response_error(*status, body).to_string());
-        config.allows_rate_retry(retry_at)
-    }
-
-    fn has_failure_of(&self, node: usize) -> bool {
-        self.reasons.iter().any(|(failed_node, _)| *failed_node == node)
-    }
-
-    /// Builds the error for a request that got no final response.
-    pub(crate) fn error(&self, nodes: &Nodes) -> ClientError {
-        // A JWT may have been given as an endpoint.
-        let mut message = jwt::mask(&self.describe(nodes)).into_owned();
-        if let Some(hint) = nodes.quorum_hint.text() {
-            message = format!("{hint} ({message})");
-        }
-        let message = nodes.binding.explain(message);
-        if self.is_ambiguous {
-            ClientError::Unknown(message)
-        } else {
-            ClientError::Unreachable(message)
-        }
-    }
-
-    /// Lists the last failure of each node. Adjacent nodes with the same error are listed together:
-    /// "a:1, b:1: no leader; c:1: connection refused".
-    fn describe(&self, nodes: &Nodes) -> String {
-        if self.reasons.is_empty() {
-            let reason = if nodes.count() == 0 {
-                "no endpoint is configured"
-            } else {
-                "the timeout elapsed before the first attempt"
-            };
-            return reason.to_owned();
-        }
-
-        // An attempt that waits for a DNS lookup times out like one at an unresponsive node.
-        let mut reasons = self.reasons.clone();
-        for (node, reason) in &mut reasons {
-            if let Some(problem) = dns::lookup_problem(&nodes.first_hop(*node)) {
-                *reason = problem;
-            }
-        }
-
-        let mut descriptions = Vec::new();
-        for group in reasons.chunk_by(|(_, left), (_, right)| left == right) {
-            let addresses: Vec<&str> = group.iter().map(|(node, _)| nodes.address(*node)).collect();
-            let (_, reason) = &group[0];
-            descriptions.push(format!("{}: {reason}", addresses.join(", ")));
-        }
-        descriptions.join("; ")
-    }
-}
-
-/// Returns the instant `duration` from now, capped to avoid overflow.
-pub(crate) fn deadline_after(duration: Duration) -> Instant {
-    // Longer than the longest wait in a queue, and short enough not to overflow.
-    const TWENTY_YEARS: Duration = Duration::from_hours(20 * 365 * 24);
-    Instant::now() + duration.min(TWENTY_YEARS)
-}
-
 /// Formats the error for a node that has not responded since `started_at`.
-pub(crate) fn no_response_message(started_at: Instant) -> String {
+pub(crate) fn no_response_message(started_at: Instant) -> Reason {
     let elapsed = started_at.elapsed();
     let seconds = elapsed.as_secs_f64().round();
     if seconds >= 1.0 {
-        format!("no response within {seconds} s")
+        format!("no response within {seconds} s").into()
     } else {
-        format!("no response within {} ms", elapsed.as_millis())
+        format!("no response within {} ms", elapsed.as_millis()).into()
     }
 }
 
@@ -239,10 +140,10 @@ struct Attempt<F> {
 
 /// The state of one hedged client request. If a node is slow or fails, the request is also sent to
 /// the next node while earlier attempts continue, and the first final response wins.
-struct HedgedCall<'a, F> {
+struct HedgedRequest<'a, 'c, F> {
     nodes: &'a Nodes,
     config: HedgeConfig,
-    attempt_log: &'a mut AttemptLog,
+    attempt_log: &'a mut AttemptLog<'c>,
     in_flight: Vec<Attempt<F>>,
     tried_this_round: Vec<usize>,
     /// Nodes that would expose the access token, with the error message.
@@ -269,13 +170,13 @@ struct HedgedCall<'a, F> {
 pub(crate) async fn hedge<T, F>(
     nodes: &Nodes,
     config: HedgeConfig,
-    attempt_log: &mut AttemptLog,
+    attempt_log: &mut AttemptLog<'_>,
     attempt: impl Fn(AttemptContext) -> F,
 ) -> Result<(usize, T), ClientError>
 where
     F: Future<Output = Result<T, AttemptError>>,
 {
-    let mut call = HedgedCall {
+    let mut request = HedgedRequest {
         nodes,
         config,
         attempt_log,
@@ -297,38 +198,38 @@ where
 
         // A node responded with 429 (a limit is reached), and no other attempt can take effect.
         // Unlike the failure of a node, that is a definite rejection, and ends the call.
-        if let Some((status, body)) = call.busy_response.take() {
+        if let Some((status, body)) = request.busy_response.take() {
             return Err(response_error(status, &body));
         }
 
-        call.record_silence(now);
-        call.fail_timed_out_attempts(now);
+        request.record_silence(now);
+        request.fail_timed_out_attempts(now);
 
         // Retries cannot fix a rejected client certificate, or a token that would travel without
         // TLS.
-        if let Some(error) = call.configuration_error(now) {
+        if let Some(error) = request.configuration_error(now) {
             return Err(error);
         }
 
         if now >= config.deadline || nodes.count() == 0 {
-            call.log_unfinished_attempts();
-            return Err(call.attempt_log.error(nodes));
+            request.log_unfinished_attempts();
+            return Err(request.attempt_log.error(nodes));
         }
 
-        if call.next_attempt_at.is_some_and(|next_attempt_at| next_attempt_at <= now) {
-            call.start_attempt(now, &attempt);
+        if request.next_attempt_at.is_some_and(|next_attempt_at| next_attempt_at <= now) {
+            request.start_attempt(now, &attempt);
         }
 
-        if call.resend_at.is_some_and(|resend_at| resend_at <= now) {
-            call.resend_to_all_nodes(now, &attempt);
+        if request.resend_at.is_some_and(|resend_at| resend_at <= now) {
+            request.resend_to_all_nodes(now, &attempt);
         }
 
         // A response that has arrived takes precedence over a timer that has also expired.
-        let wake_at = call.next_timer(now);
+        let wake_at = request.next_timer(now);
         tokio::select! {
             biased;
-            (index, result) = first_finished(&mut call.in_flight) => {
-                if let Some(success) = call.finish_attempt(index, result) {
+            (index, result) = first_finished(&mut request.in_flight) => {
+                if let Some(success) = request.finish_attempt(index, result) {
                     return Ok(success);
                 }
             }
@@ -360,7 +261,7 @@ async fn first_finished<F: Future>(attempts: &mut [Attempt<F>]) -> (usize, F::Ou
     .await
 }
 
-impl<F> HedgedCall<'_, F> {
+impl<F> HedgedRequest<'_, '_, F> {
     /// Whether the node is usable and has no attempt in flight.
     fn is_idle(&self, node: usize) -> bool {
         self.is_usable(node) && self.in_flight.iter().all(|attempt| attempt.node != node)
@@ -384,27 +285,14 @@ impl<F> HedgedCall<'_, F> {
     }
 
     /// Returns an error if the client's own settings make further attempts pointless.
-    ///
-    /// Both `Insecure` and a rejected certificate promise that nothing was applied, so after an
-    /// ambiguous attempt the error is `Unknown` instead.
     fn configuration_error(&mut self, now: Instant) -> Option<ClientError> {
         // An attempt that is in flight at another endpoint may still succeed.
         if self.in_flight.is_empty()
             && let Some((_, reason)) = self.insecure_nodes.pop()
         {
-            if self.attempt_log.is_ambiguous {
-                return Some(ClientError::Unknown(reason));
-            }
             return Some(ClientError::Insecure(reason));
         }
-
-        if let Some(reason) = self.final_certificate_rejection(now) {
-            if self.attempt_log.is_ambiguous {
-                return Some(ClientError::Unknown(format!("{CERTIFICATE_REJECTED}{reason}")));
-            }
-            return Some(ClientError::certificate_rejected(reason));
-        }
-        None
+        self.final_certificate_rejection(now).map(ClientError::certificate_rejected)
     }
 
     /// Returns the first rejection of the client certificate, once every node was tried and none
@@ -431,7 +319,7 @@ impl<F> HedgedCall<'_, F> {
     /// Starts the next attempt, unless it has to be postponed or there is none to start.
     fn start_attempt(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
         // After a 429 for the request rate, the node rejects the request until the pause ends.
-        let pause_ends_at = self.attempt_log.rate_pause.ends_at;
+        let pause_ends_at = self.attempt_log.pause_ends_at();
         if pause_ends_at.is_some_and(|ends_at| now < ends_at) {
             self.next_attempt_at = pause_ends_at;
             return;
@@ -473,7 +361,7 @@ impl<F> HedgedCall<'_, F> {
     fn resend_to_all_nodes(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
         self.resend_at = self.config.resend_interval.map(|interval| now + interval);
 
-        let is_paused = self.attempt_log.rate_pause.ends_at.is_some_and(|ends_at| now < ends_at);
+        let is_paused = self.attempt_log.pause_ends_at().is_some_and(|ends_at| now < ends_at);
         if is_paused || self.config.is_too_late(self.attempt_log, now) {
             return;
         }
@@ -501,7 +389,7 @@ impl<F> HedgedCall<'_, F> {
             node,
             attempts_in_flight,
             is_hedged,
-            was_paused: self.attempt_log.rate_pause.ends_at.is_some(),
+            was_paused: self.attempt_log.pause_ends_at().is_some(),
             send_state: Arc::clone(&send_state),
         }));
         self.in_flight.push(Attempt { node, is_hedged, started_at: now, send_state, response });
@@ -586,7 +474,7 @@ impl<F> HedgedCall<'_, F> {
             self.record_unanswered_copy();
         }
 
-        let reason = error.to_string();
+        let reason = error.clone().into_reason();
         match error {
             AttemptError::Foreign { .. } => {}
             AttemptError::Busy(response) => {
@@ -595,17 +483,17 @@ impl<F> HedgedCall<'_, F> {
 
                 // A 429 for the request rate is retried after a pause, if there is time. The node
                 // is healthy, so the retry starts a new round there.
-                if self.attempt_log.pause_for_rate(node, &response, &self.config) {
+                if self.config.retries_after_pause(self.attempt_log, node, &response) {
                     self.nodes.promote(node);
                     self.tried_this_round.clear();
-                    self.next_attempt_at = self.attempt_log.rate_pause.ends_at;
+                    self.next_attempt_at = self.attempt_log.pause_ends_at();
                     return;
                 }
 
                 // A 429 (a limit is reached) comes from a healthy node, and ends the call as a
                 // rejection. That promises that nothing was applied, so keep retrying while another
                 // copy can take effect: the limit may clear.
-                if !self.attempt_log.is_ambiguous && self.in_flight.is_empty() {
+                if !self.attempt_log.call.may_be_applied() && self.in_flight.is_empty() {
                     self.nodes.promote(node);
                     self.busy_response = Some(response);
                     return;
@@ -625,12 +513,14 @@ impl<F> HedgedCall<'_, F> {
 
     /// Records that a node may have a copy of the request whose result is unknown. That makes the
     /// outcome of a write ambiguous, and is harmless for a read.
-    fn record_unanswered_copy(&mut self) {
-        self.attempt_log.is_ambiguous |= self.config.is_write;
+    fn record_unanswered_copy(&self) {
+        if self.config.is_write {
+            self.attempt_log.call.record_unresolved();
+        }
     }
 
     /// Continues at the next node without a hedging delay.
-    fn record_failure(&mut self, node: usize, reason: String) {
+    fn record_failure(&mut self, node: usize, reason: Reason) {
         if self.config.wait_ends_at.is_some() {
             let message = format!("{}: {reason}", self.nodes.address(node));
             self.nodes.outage.record_failure(jwt::mask(&message).into_owned());
@@ -716,7 +606,7 @@ impl<F> HedgedCall<'_, F> {
     }
 }
 
-impl<F> Drop for HedgedCall<'_, F> {
+impl<F> Drop for HedgedRequest<'_, '_, F> {
     /// Demotes the nodes that did not respond, so that later requests start elsewhere. A node that
     /// had very little time keeps its rank, unless this happens repeatedly.
     fn drop(&mut self) {
@@ -762,11 +652,16 @@ mod tests {
 
     use super::*;
     use crate::auth::identity::Identity;
+    use crate::call::{Call, RESEND_INTERVAL};
     use crate::transport::backoff::{BACKOFF_MAX, BACKOFF_MIN, RETRY_AFTER_MAX, jitter};
 
     fn nodes(count: usize) -> Nodes {
         let endpoints: Vec<_> = (0..count).map(|node| format!("node{node}:1")).collect();
         Nodes::new(&endpoints, Identity::default())
+    }
+
+    fn call() -> Call {
+        Call::new(Duration::from_secs(15), Duration::ZERO)
     }
 
     fn hedge_config() -> HedgeConfig {
@@ -787,7 +682,7 @@ mod tests {
     /// and start time of each attempt.
     async fn reject_for_rate(
         config: HedgeConfig,
-        mut attempt_log: AttemptLog,
+        call: Call,
         retry_after_ms: u64,
     ) -> (ClientError, Vec<(usize, Duration)>) {
         let problem = serde_json::json!({
@@ -801,14 +696,14 @@ mod tests {
             let response = (StatusCode::TOO_MANY_REQUESTS, problem.to_string().into());
             Err::<(), _>(AttemptError::Busy(response))
         };
-        let result = hedge(&nodes(3), config, &mut attempt_log, attempt).await;
-        (result.expect_err("every attempt is rejected"), attempts.into_inner())
+        let result = hedge(&nodes(3), config, &mut AttemptLog::new(&call), attempt).await;
+        (call.final_error(result.expect_err("every attempt is rejected")), attempts.into_inner())
     }
 
     #[tokio::test(start_paused = true)]
     async fn rate_rejection_is_retried_at_same_node_and_returned_before_deadline() {
         let config = hedge_config();
-        let (error, attempts) = reject_for_rate(config, AttemptLog::default(), 4_000).await;
+        let (error, attempts) = reject_for_rate(config, call(), 4_000).await;
         assert!(
             matches!(&error, ClientError::Refused(problem) if problem.status == 429),
             "{error:?}"
@@ -832,7 +727,7 @@ mod tests {
                 ..hedge_config()
             };
             let started_at = Instant::now();
-            let (error, attempts) = reject_for_rate(config, AttemptLog::default(), 4_900).await;
+            let (error, attempts) = reject_for_rate(config, call(), 4_900).await;
             assert!(matches!(error, ClientError::Refused(_)), "{error:?}");
             assert_eq!(attempts.len(), expected_attempts, "{attempts:?}");
             assert!(started_at.elapsed() < wait);
@@ -841,9 +736,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_rejection_after_ambiguous_attempt_is_unknown() {
-        let mut attempt_log = AttemptLog::default();
-        attempt_log.is_ambiguous = true;
-        let (error, attempts) = reject_for_rate(hedge_config(), attempt_log, 4_000).await;
+        let call = call();
+        call.record_unresolved();
+        let (error, attempts) = reject_for_rate(hedge_config(), call, 4_000).await;
         assert!(matches!(error, ClientError::Unknown(_)), "{error:?}");
         assert_eq!(attempts.len(), 4, "{attempts:?}");
     }
@@ -852,8 +747,7 @@ mod tests {
     async fn pause_after_rate_rejection_is_bounded_and_has_jitter() {
         let mut pauses = BTreeSet::new();
         for _ in 0..50 {
-            let (_, attempts) =
-                reject_for_rate(hedge_config(), AttemptLog::default(), u64::MAX).await;
+            let (_, attempts) = reject_for_rate(hedge_config(), call(), u64::MAX).await;
             pauses.insert(attempts[1].1);
         }
         assert!(pauses.len() > 5, "{pauses:?}");
@@ -869,7 +763,7 @@ mod tests {
             async move {
                 if is_first {
                     return Err::<(), _>(AttemptError::NotApplied(
-                        "its certificate has expired".to_owned(),
+                        "its certificate has expired".into(),
                     ));
                 }
                 std::future::pending().await
@@ -878,9 +772,12 @@ mod tests {
         // The second attempt starts within the first backoff.
         let deadline = deadline_after(BACKOFF_MIN + Duration::from_millis(5));
         let reading = HedgeConfig { deadline, is_write: false, ..hedge_config() };
-        let failed = hedge(&nodes, reading, &mut AttemptLog::default(), attempt).await;
+        let failed = hedge(&nodes, reading, &mut AttemptLog::new(&call()), attempt).await;
         let Err(ClientError::Unreachable(reason)) = failed else { panic!("no node answers") };
-        assert!(tries.get() == 2 && reason.ends_with("its certificate has expired"), "{reason}");
+        assert!(
+            tries.get() == 2 && reason.to_string().ends_with("its certificate has expired"),
+            "{reason}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -889,17 +786,15 @@ mod tests {
             let attempt = async |context: AttemptContext| {
                 context.send_state.record_sent();
                 sleep(Duration::from_millis(100)).await;
-                Err::<(), _>(AttemptError::NotApplied("at a limit".to_owned()))
+                Err::<(), _>(AttemptError::NotApplied("at a limit".into()))
             };
             let hedge_config = HedgeConfig {
                 deadline: deadline_after(Duration::from_millis(deadline_ms)),
                 ..hedge_config()
             };
-            let failed = hedge(&nodes(1), hedge_config, &mut AttemptLog::default(), attempt).await;
-            assert!(
-                matches!(failed, Err(ClientError::Unreachable(_))),
-                "{deadline_ms}: {failed:?}"
-            );
+            let call = call();
+            let failed = hedge(&nodes(1), hedge_config, &mut AttemptLog::new(&call), attempt).await;
+            assert!(failed.is_err() && !call.may_be_applied(), "{deadline_ms}: {failed:?}");
         }
     }
 
@@ -915,10 +810,10 @@ mod tests {
         let began = Instant::now();
         let attempt = async |context: AttemptContext| match kinds.split(',').nth(context.node) {
             Some("good") => Ok(()),
-            Some("down") => Err(AttemptError::NotApplied("refused".to_owned())),
+            Some("down") => Err(AttemptError::NotApplied("refused".into())),
             _ => std::future::pending().await,
         };
-        let won = hedge(nodes, hedge_config(), &mut AttemptLog::default(), attempt).await;
+        let won = hedge(nodes, hedge_config(), &mut AttemptLog::new(&call()), attempt).await;
         (won.map(|(node, ())| node), began.elapsed())
     }
 
@@ -928,15 +823,15 @@ mod tests {
         let began = Instant::now();
         let attempt = async |context: AttemptContext| match kinds.split(',').nth(context.node) {
             Some("other") => Err::<(), _>(AttemptError::CertRejected("it was revoked".to_owned())),
-            Some("down") => Err(AttemptError::NotApplied("refused".to_owned())),
+            Some("down") => Err(AttemptError::NotApplied("refused".into())),
             Some("leaderless") => {
                 context.send_state.record_sent();
-                Err(AttemptError::NotApplied("no leader".to_owned()))
+                Err(AttemptError::NotApplied("no leader".into()))
             }
             _ => std::future::pending().await,
         };
         let nodes = nodes(kinds.split(',').count());
-        let failed = hedge(&nodes, hedge_config(), &mut AttemptLog::default(), attempt).await;
+        let failed = hedge(&nodes, hedge_config(), &mut AttemptLog::new(&call()), attempt).await;
         (failed.map(drop).expect_err("no node answers"), began.elapsed())
     }
 
@@ -977,11 +872,11 @@ mod tests {
                 assert!(gap <= gap_max, "{kinds}: {gap:?}");
                 started_at.borrow_mut()[context.node] = Instant::now();
                 match kinds.split(',').nth(context.node) {
-                    Some("down") => Err::<(), _>(AttemptError::NotApplied("refused".to_owned())),
+                    Some("down") => Err::<(), _>(AttemptError::NotApplied("refused".into())),
                     _ => std::future::pending().await,
                 }
             };
-            hedge(&nodes, config, &mut AttemptLog::default(), attempt)
+            hedge(&nodes, config, &mut AttemptLog::new(&call()), attempt)
                 .await
                 .expect_err("no node responds");
             assert!(started_at.borrow().iter().all(|last| last.elapsed() <= gap_max), "{kinds}");
@@ -995,7 +890,7 @@ mod tests {
             assert!(context.attempts_in_flight <= HEDGED_ATTEMPTS_MAX);
             std::future::pending::<Result<(), _>>().await
         };
-        hedge(&nodes(1), config, &mut AttemptLog::default(), attempt)
+        hedge(&nodes(1), config, &mut AttemptLog::new(&call()), attempt)
             .await
             .expect_err("no node responds");
     }
@@ -1010,7 +905,7 @@ mod tests {
             sleep(Duration::from_millis(10)).await;
             Ok(())
         };
-        let result = hedge(&nodes(3), hedge_config(), &mut AttemptLog::default(), attempt).await;
+        let result = hedge(&nodes(3), hedge_config(), &mut AttemptLog::new(&call()), attempt).await;
         assert_eq!((result.expect("the request is answered").0, attempts.get()), (0, 1));
     }
 
@@ -1052,11 +947,11 @@ mod tests {
         let tries = std::sync::atomic::AtomicUsize::new(0);
         let attempt = async |_: AttemptContext| {
             tries.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            Err::<(), _>(AttemptError::NotApplied("no leader".to_owned()))
+            Err::<(), _>(AttemptError::NotApplied("no leader".into()))
         };
         let nodes = nodes(3);
         let began = Instant::now();
-        let lost = hedge(&nodes, hedge_config(), &mut AttemptLog::default(), attempt).await;
+        let lost = hedge(&nodes, hedge_config(), &mut AttemptLog::new(&call()), attempt).await;
         assert!(matches!(lost, Err(ClientError::Unreachable(_))), "{lost:?}");
         assert!((15..=16).contains(&began.elapsed().as_secs()));
         // The backoff grows from 50 ms to 1 s, with jitter.

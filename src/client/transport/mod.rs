@@ -10,9 +10,9 @@
 //! ```
 //!
 //! - `hedge` sends a request to one node after another, until an attempt has a final response.
+//! - `attempt_log` collects the failures of the attempts for the error of the request.
 //! - `backoff` computes the delays between attempts.
 //! - `binding` keeps the client to one cluster.
-//! - `copies` tracks whether an attempt may still take effect after its request has ended.
 //! - `quorum_hint` collects the evidence of a lost quorum for error messages, and `outage` the last
 //!   error for a wait that keeps retrying.
 //! - `nodes` ranks the endpoints by their recent responses, and pools their connections.
@@ -22,11 +22,12 @@
 //! - `budget` limits the requests and connections of one client, and `wait_budget` the connections
 //!   on which the acquires of the whole process wait.
 
+pub(crate) mod attempt_log;
 pub(crate) mod backoff;
 pub(crate) mod binding;
 pub(crate) mod budget;
 pub(crate) mod connection;
-pub(crate) mod copies;
+
 pub(crate) mod event_stream;
 pub(crate) mod hedge;
 pub(crate) mod multiplex;

@@ -213,7 +213,7 @@ impl MultiplexedConnection {
 
         Some(async move {
             response.await.map_err(|_| {
-                AttemptError::Ambiguous("the connection closed before the response".to_owned())
+                AttemptError::Ambiguous("the connection closed before the response".into())
             })
         })
     }

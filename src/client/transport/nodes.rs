@@ -4,7 +4,7 @@
 //! share this state, so once one request detects a hung node, the others avoid it.
 //!
 //! When enough requests to one node are in flight, further requests to it use a multiplexed
-//! connection.
+//! connection. Renewals have their own, so that no number of acquires can delay them.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,6 +55,13 @@ impl Node {
     }
 }
 
+/// Which of a node's two multiplexed connections carries a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Channel {
+    Renewals,
+    Calls,
+}
+
 /// Whether the client has requested or opened a multiplexed connection to one node. Under load,
 /// concurrent requests share that connection.
 #[derive(Default)]
@@ -79,7 +86,8 @@ struct EndpointState {
     failed_at: Option<Duration>,
     /// Start and end of the current run of requests that were cancelled without a response.
     unresponsive_period: Option<(Instant, Instant)>,
-    multiplex_state: MultiplexState,
+    /// Indexed by [`Channel`].
+    multiplex_states: [MultiplexState; 2],
 }
 
 /// The client's mutable routing state, shared by all its requests: the order in which to try nodes,
@@ -226,16 +234,17 @@ impl Nodes {
         self.discard_connections(node);
     }
 
-    /// Discards the node's idle connections and its multiplexed one. If a load balancer or NAT has
+    /// Discards the node's idle connections and its multiplexed ones. If a load balancer or NAT has
     /// silently dropped one connection, it has probably dropped all of them.
     pub(crate) fn discard_connections(&self, node: usize) {
         let mut state = self.state();
 
         // In-flight requests keep the multiplexed connection alive until they finish. `Requested`
         // stays, because it limits how often an upgrade is retried.
-        let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
-        if matches!(multiplex_state, MultiplexState::Open(..)) {
-            *multiplex_state = MultiplexState::None;
+        for multiplex_state in &mut state.endpoint_states[node].multiplex_states {
+            if matches!(multiplex_state, MultiplexState::Open(..)) {
+                *multiplex_state = MultiplexState::None;
+            }
         }
 
         state.pool.retain(|(pooled_node, _)| *pooled_node != node);
@@ -256,55 +265,46 @@ impl Nodes {
         unresponsive_since
     }
 
-    /// Returns the node's multiplexed connection, if it is open, has the current identity, and leads
-    /// to the client's cluster.
-    pub(crate) fn multiplexed_connection(&self, node: usize) -> Option<Arc<MultiplexedConnection>> {
+    /// Returns a multiplexed connection to the node, if it is open, has the current identity, and
+    /// leads to the client's cluster. Otherwise opens one in the background if the node is busy.
+    pub(crate) fn multiplexed_connection(
+        self: &Arc<Self>,
+        node: usize,
+        channel: Channel,
+    ) -> Option<Arc<MultiplexedConnection>> {
         let current_generation = self.credentials.generation();
         let mut state = self.state();
-        let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
-        let MultiplexState::Open(connection, generation) = multiplex_state else { return None };
-
-        // The node authenticates every request with the identity that opened the connection.
-        if *generation == current_generation && connection.is_usable_for(&self.binding) {
-            return Some(Arc::clone(connection));
-        }
-
-        // Forget the unusable connection, so that `multiplex_if_busy` can open another.
-        *multiplex_state = MultiplexState::None;
-        None
-    }
-
-    /// Opens a multiplexed connection in the background once enough requests to the node are in
-    /// flight.
-    fn multiplex_if_busy(self: &Arc<Self>, node: usize) {
-        let mut state = self.state();
-
-        // Each connection that is not in the pool carries one request. One reference belongs to the
-        // endpoint itself.
-        let pooled = state.pool.iter().filter(|(pooled_node, _)| *pooled_node == node).count();
-        let connections = Arc::strong_count(&self.endpoints[node].connection_count) - 1;
-        if connections < MULTIPLEX_FROM + pooled {
-            return;
-        }
-
-        let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
-        let may_upgrade = match multiplex_state {
-            MultiplexState::None => true,
-            // That upgrade is still in progress, or the node has rejected it.
-            MultiplexState::Requested(requested_at) => {
-                since_boot().saturating_sub(*requested_at) >= UPGRADE_RETRY_INTERVAL
+        let NodesState { endpoint_states, pool, .. } = &mut *state;
+        let multiplex_state = &mut endpoint_states[node].multiplex_states[channel as usize];
+        match multiplex_state {
+            // The node authenticates every request with the identity that opened the connection.
+            MultiplexState::Open(connection, generation)
+                if *generation == current_generation && connection.is_usable_for(&self.binding) =>
+            {
+                return Some(Arc::clone(connection));
             }
-            MultiplexState::Open(..) => false,
-        };
-        if may_upgrade {
-            *multiplex_state = MultiplexState::Requested(since_boot());
-            tokio::spawn(Arc::clone(self).open_multiplexed(node));
+            // That upgrade is still in progress, or the node has rejected it.
+            MultiplexState::Requested(requested_at)
+                if since_boot().saturating_sub(*requested_at) < UPGRADE_RETRY_INTERVAL =>
+            {
+                return None;
+            }
+            _ => *multiplex_state = MultiplexState::None,
         }
+
+        // Each connection that is not in the pool carries one request. The endpoint's own reference
+        // counts for the caller's request.
+        let pooled = pool.iter().filter(|(pooled_node, _)| *pooled_node == node).count();
+        if Arc::strong_count(&self.endpoints[node].connection_count) >= MULTIPLEX_FROM + pooled {
+            *multiplex_state = MultiplexState::Requested(since_boot());
+            tokio::spawn(Arc::clone(self).open_multiplexed(node, channel));
+        }
+        None
     }
 
     /// Opens the node's multiplexed connection. After a failure the state stays `Requested`, which
     /// delays the next upgrade.
-    async fn open_multiplexed(self: Arc<Self>, node: usize) {
+    async fn open_multiplexed(self: Arc<Self>, node: usize, channel: Channel) {
         let endpoint = &self.endpoints[node].endpoint;
         let address_offset = self.state().endpoint_states[node].failures;
         let identity = self.credentials.get();
@@ -312,7 +312,7 @@ impl Nodes {
         let connection =
             MultiplexedConnection::open(endpoint, address_offset, &identity, &self.binding).await;
         if let Some(connection) = connection {
-            self.state().endpoint_states[node].multiplex_state =
+            self.state().endpoint_states[node].multiplex_states[channel as usize] =
                 MultiplexState::Open(Arc::new(connection), identity.generation);
         }
     }
@@ -379,11 +379,7 @@ impl Nodes {
             awaits_handshake: attempts_in_flight == 0,
         };
 
-        // The reference count is the number of connections to the node. Clone first, so that the
-        // new connection counts in the decision to switch to one multiplexed connection.
         let connection_count = Arc::clone(connection_count);
-        self.multiplex_if_busy(node);
-
         let mut connection =
             HttpConnection::open(endpoint, options, &identity, connection_count).await?;
 
@@ -422,7 +418,7 @@ impl Nodes {
     /// Closes the multiplexed connections, and allows new ones even where an upgrade was rejected.
     fn reset_multiplexing(&self) {
         for endpoint_state in &mut self.state().endpoint_states {
-            endpoint_state.multiplex_state = MultiplexState::None;
+            endpoint_state.multiplex_states = Default::default();
         }
     }
 }
@@ -462,9 +458,11 @@ mod tests {
             stream.write_all(b"HTTP/1.1 101 x\r\n\r\n").await.expect("the write succeeds");
             stream
         };
-        let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0));
-        let connection = || nodes.multiplexed_connection(0);
+        let (_stream_guard, ()) =
+            tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0, Channel::Calls));
+        let connection = || nodes.multiplexed_connection(0, Channel::Calls);
         assert!(connection().is_some());
+        assert!(nodes.multiplexed_connection(0, Channel::Renewals).is_none());
         assert!(nodes.credentials.reload(0).await && connection().is_none());
     }
 
@@ -480,14 +478,14 @@ mod tests {
                 stream.write_all(head.as_bytes()).await.expect("the write succeeds");
                 stream
             };
-            tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(node)).0
+            tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(node, Channel::Calls)).0
         };
 
         let _own_stream = upgrade_as(0, b'a').await;
-        assert!(nodes.multiplexed_connection(0).is_some());
+        assert!(nodes.multiplexed_connection(0, Channel::Calls).is_some());
 
         let _foreign_stream = upgrade_as(1, b'b').await;
-        assert!(nodes.multiplexed_connection(1).is_none());
+        assert!(nodes.multiplexed_connection(1, Channel::Calls).is_none());
     }
 
     #[test]

@@ -16,7 +16,8 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use crate::auth::identity::Identity;
-use crate::error::{ClientError, describe_io_error};
+use crate::cause::Reason;
+use crate::error::ClientError;
 use crate::net::dial::{ByteStream, DialOptions, connect_any};
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
@@ -49,21 +50,20 @@ pub enum Socket {
 fn insecure_error(address: &str) -> AttemptError {
     AttemptError::Insecure(format!(
         "the access token was not sent, because the connection to the remote host {address} is not \
-         encrypted. Use TLS (https://, --ca, `Identity::with_tls`), or allow plaintext on a private \
-         network (--insecure, `Identity::insecure`)"
+         encrypted"
     ))
 }
 
 /// Resolves `host:port`. A name may resolve to multiple nodes, so `address_offset` rotates the
 /// address that is tried first.
-async fn addresses_of(address: &str, address_offset: usize) -> Result<Vec<SocketAddr>, String> {
+async fn addresses_of(address: &str, address_offset: usize) -> Result<Vec<SocketAddr>, Reason> {
     let mut addresses = dns::resolve(address, LOOKUP_TIMEOUT).await?;
     let first_index = address_offset % addresses.len();
     addresses.rotate_left(first_index);
     Ok(addresses)
 }
 
-async fn dial(address: &str, address_offset: usize) -> Result<TcpStream, String> {
+async fn dial(address: &str, address_offset: usize) -> Result<TcpStream, Reason> {
     let addresses = addresses_of(address, address_offset).await?;
     connect_step("connecting", connect_any(&addresses, TcpStream::connect)).await
 }
@@ -96,11 +96,11 @@ fn is_loopback_host(address: &str) -> bool {
 async fn connect_step<T>(
     name: &str,
     step: impl Future<Output = io::Result<T>>,
-) -> Result<T, String> {
+) -> Result<T, Reason> {
     let Ok(result) = timeout(CONNECT_TIMEOUT, step).await else {
-        return Err(format!("{name} timed out after {} s", CONNECT_TIMEOUT.as_secs()));
+        return Err(format!("{name} timed out after {} s", CONNECT_TIMEOUT.as_secs()).into());
     };
-    result.map_err(|error| describe_io_error(&error))
+    result.map_err(|error| Reason::of_io_error(&error))
 }
 
 impl Identity {
@@ -108,13 +108,16 @@ impl Identity {
     /// [`ClientError::Insecure`] if the access token would be sent to a remote host in plaintext.
     pub async fn connect(&self, address: &str) -> Result<Socket, ClientError> {
         let Some(endpoint) = Endpoint::unchecked(address) else {
-            return Err(ClientError::Unreachable("the endpoint is empty".to_owned()));
+            return Err(ClientError::Unreachable("the endpoint is empty".into()));
         };
 
         match self.open(&endpoint, DialOptions::default()).await {
             Ok(socket) => Ok(socket),
             Err(AttemptError::Insecure(reason)) => Err(ClientError::Insecure(reason)),
-            Err(error) => Err(ClientError::Unreachable(format!("{address}: {error}"))),
+            Err(error) => {
+                let reason = error.into_reason().reword(|why| format!("{address}: {why}"));
+                Err(ClientError::Unreachable(reason))
+            }
         }
     }
 
@@ -137,10 +140,13 @@ impl Identity {
         let Some(connector) = &self.in_memory else {
             return Ok(Box::new(self.open(endpoint, options).await?));
         };
-        let addresses =
-            addresses_of(endpoint.address(), options.address_offset).await.map_err(not_applied)?;
+        let addresses = addresses_of(endpoint.address(), options.address_offset)
+            .await
+            .map_err(AttemptError::NotApplied)?;
         let connect = |address: SocketAddr| connector(address);
-        connect_step("connecting", connect_any(&addresses, connect)).await.map_err(not_applied)
+        connect_step("connecting", connect_any(&addresses, connect))
+            .await
+            .map_err(AttemptError::NotApplied)
     }
 
     /// Connects to the node with TCP, through the proxy and with TLS if they are configured.
@@ -193,18 +199,20 @@ impl Identity {
         }
         let handshake = tls_handshake(&tls_config, address, stream);
         let tls_stream = if options.awaits_handshake {
-            handshake.await.map_err(|error| describe_io_error(&error))
+            handshake.await.map_err(|error| Reason::of_io_error(&error))
         } else {
             connect_step("the TLS handshake", handshake).await
         };
-        Ok(Socket::Secured(Box::new(tls_stream.map_err(not_applied)?)))
+        Ok(Socket::Secured(Box::new(tls_stream.map_err(AttemptError::NotApplied)?)))
     }
 
     /// Builds the error for a failure at the first hop. It names the proxy if there is one, because
     /// the caller reports the error under the node's address.
-    fn first_hop_error(&self, reason: String) -> AttemptError {
+    fn first_hop_error(&self, reason: Reason) -> AttemptError {
         match &self.proxy {
-            Some(proxy) => AttemptError::NotApplied(format!("proxy {}: {reason}", proxy.address)),
+            Some(proxy) => AttemptError::NotApplied(
+                reason.reword(|why| format!("proxy {}: {why}", proxy.address)),
+            ),
             None => AttemptError::NotApplied(reason),
         }
     }

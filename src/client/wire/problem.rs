@@ -107,6 +107,10 @@ pub struct Problem {
     /// `init-secret` has the secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_dir: Option<String>,
+    /// Whether the client has found that the caller itself holds the lock. No node sends this.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub is_held_by_caller: bool,
 }
 
 impl Problem {
@@ -145,6 +149,7 @@ impl Problem {
             retry_after_ms: None,
             starting: false,
             data_dir: None,
+            is_held_by_caller: false,
         }
     }
 

@@ -144,7 +144,7 @@ async fn request_backup(client: &Client) -> Result<Download, CliError> {
     };
 
     // Neither a starting node nor a rejection, such as a missing permission, suggests a lost quorum.
-    let is_starting = error.starting_reason().is_some();
+    let is_starting = error.has_cause(oarlock_client::Cause::Starting);
     let error = CliError::from(error);
     if is_starting || !error.is_no_response() {
         return Err(error);

@@ -128,7 +128,7 @@ fn judge_unresponsive(
     let detail = match error.filter(|_| is_endpoint) {
         // A rejection by every node is about the caller's permissions, and not about this member.
         Some(ProbeError::Rejected(_)) if best_response(reports).is_none() => None,
-        Some(ProbeError::NotListening(_) | ProbeError::Unresponsive(_)) => {
+        Some(ProbeError::NotListening(..) | ProbeError::Unresponsive(_)) => {
             Some("unreachable from this host".to_owned())
         }
         error => error.map(ToString::to_string),

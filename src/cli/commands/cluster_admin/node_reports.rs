@@ -169,7 +169,7 @@ pub(super) mod tests {
     }
 
     pub(crate) fn unresponsive() -> NodeReport {
-        failed_with(ProbeError::Unresponsive("no answer".to_owned()))
+        failed_with(ProbeError::Unresponsive("no answer".into()))
     }
 
     pub(crate) fn failed_with(reason: ProbeError) -> NodeReport {

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
+use oarlock_client::Cause;
 use oarlock_client::wire::{Cluster, Level, Member, Stoppage};
-use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 
 use crate::cli::cluster::diagnosis::{
@@ -20,7 +20,7 @@ use crate::cli::commands::cluster_admin::member_table;
 use crate::cli::commands::cluster_admin::node_reports::{
     self, NodeReport, best_response, rank, responses,
 };
-use crate::cli::output::error::{PEER_PORT_ADVICE, is_peer_port};
+use crate::cli::output::error::PEER_PORT_ADVICE;
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::{CliError, note};
@@ -241,7 +241,8 @@ fn unreachable_nodes(
             let has_fault = !matches!(health.state, MemberState::Ok | MemberState::DiskHung);
             if witness.silent.contains(&member.id) && has_fault && !is_listed {
                 let reason = format!("node {} cannot reach it", view.node_id);
-                failures.push((member.api_address.clone(), ProbeError::Unresponsive(reason)));
+                failures
+                    .push((member.api_address.clone(), ProbeError::Unresponsive(reason.into())));
             }
         }
     }
@@ -356,10 +357,9 @@ fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
     }
 
     // A node without a quorum responds, but cannot check a token that it does not know.
-    let unverified = ServiceError::Unverified.to_string();
     for (address, error) in failures {
-        if error.to_string().contains(&unverified) {
-            return CliError::unreachable(format!("{address}: {unverified}"));
+        if let Some(detail) = error.detail(Cause::Unavailable) {
+            return CliError::unreachable(format!("{address}: {detail}"));
         }
     }
 
@@ -372,7 +372,7 @@ fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
     let addresses: Vec<String> =
         failures.iter().map(|(address, error)| error.label(address)).collect();
     // The endpoints may name the port for traffic between nodes, instead of that of the API.
-    let advice = if failures.iter().all(|(_, error)| is_peer_port(&error.to_string())) {
+    let advice = if failures.iter().all(|(_, error)| error.detail(Cause::NotHttp).is_some()) {
         PEER_PORT_ADVICE
     } else if failures.iter().all(|(_, error)| error.is_unresolved()) {
         DNS_ADVICE
@@ -471,9 +471,15 @@ mod tests {
         let failed = |address: &str, error| NodeReport::new(address.to_owned(), Err(error));
         let shown = text(&status_of(&[
             responding(cluster, &[3]),
-            failed("n3:1", ProbeError::Unresponsive("no answer".to_owned())),
+            failed("n3:1", ProbeError::Unresponsive("no answer".into())),
             failed("n2:1", ProbeError::BadCertificate("its certificate has expired".to_owned())),
-            failed("elsewhere:1", ProbeError::NotListening("refused".to_owned())),
+            failed(
+                "elsewhere:1",
+                ProbeError::NotListening(
+                    "refused".to_owned(),
+                    std::io::ErrorKind::ConnectionRefused,
+                ),
+            ),
         ]));
         let expected = "leader node 1, term 4, applied 9, cluster c\n  node 1  n1:1\n  node 2  n2:1  \
                         its certificate has expired\n  node 3  n3:1  unreachable\n  \
@@ -491,9 +497,17 @@ mod tests {
 
     #[test]
     fn status_reports_no_leader_without_quorum() {
-        let gone = |id: u64| (format!("n{id}:1"), ProbeError::NotListening("refused".to_owned()));
+        let gone = |id: u64| {
+            (
+                format!("n{id}:1"),
+                ProbeError::NotListening(
+                    "refused".to_owned(),
+                    std::io::ErrorKind::ConnectionRefused,
+                ),
+            )
+        };
         let unresponsive =
-            ("n1:1".to_owned(), ProbeError::Unresponsive("no answer from here".to_owned()));
+            ("n1:1".to_owned(), ProbeError::Unresponsive("no answer from here".into()));
         let leader = |views: Vec<Cluster>, failures: &[_]| best_view(views, failures)?.leader_id;
         assert_eq!(leader(vec![view(1, false), view(2, false)], &[]), None);
         assert_eq!(
@@ -547,6 +561,12 @@ mod tests {
         let expired = message(ProbeError::BadCertificate("its certificate has expired".to_owned()));
         assert!(expired.contains("nodes 2, 3 could not be checked"), "{expired}");
         assert!(!expired.contains("the cluster has no leader"), "{expired}");
-        assert!(message(ProbeError::NotListening("refused".to_owned())).contains("has no leader"));
+        assert!(
+            message(ProbeError::NotListening(
+                "refused".to_owned(),
+                std::io::ErrorKind::ConnectionRefused
+            ))
+            .contains("has no leader")
+        );
     }
 }

@@ -222,10 +222,8 @@ fn with_selection_advice(error: ClientError) -> CliError {
             "your own freeze does not require this permission: select it with --lease, or with \
              --as if you created it with --as"
         }
-        // Multiple freezes have this name. The node's message refers to a field, not to the flag.
-        Some("bad-request") if error.message.contains("`token`") => {
-            "select the freeze with --token"
-        }
+        // The node's message refers to a field, not to the flag.
+        Some("bad-request") => "if several have this name, select the freeze with --token",
         Some(_) | None => return error,
     };
     error.with_advice(advice)

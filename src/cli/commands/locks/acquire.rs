@@ -1,13 +1,12 @@
 //! `oarlock acquire`: acquires one or more locks, and exits while they are held.
 
-use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{Lease, Leases, TtlMs};
-use oarlock_client::{Client, ClientError, request_id, since_boot};
+use oarlock_client::{Acquire, AcquireError, Client, ClientError};
 use oarlock_core::limits;
-use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, default_owner, resolve_owner};
@@ -16,7 +15,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases};
 use crate::cli::cluster::next_waiters::name_next_waiters;
-use crate::cli::cluster::waiting::{self, WaitEnd};
+use crate::cli::cluster::waiting::{self, NOT_STARTED, Progress};
 use crate::cli::commands::locks::lease_args::LeaseArgs;
 use crate::cli::commands::locks::persistent;
 use crate::cli::flags::acquire_options::{AcquireOptionArgs, CI_WAIT};
@@ -25,9 +24,6 @@ use crate::cli::flags::holder::{needed_by, quoted};
 use crate::cli::flags::mode::ModeArgs;
 use crate::cli::flags::parsers;
 use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
-
-/// Minimum interval between two renewals of a session.
-const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Acquire a lock and print its lease ID and fencing token
 ///
@@ -125,8 +121,6 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
         return Err(needed_by(if args.held { "--held" } else { "--background" }));
     }
 
-    // The wait is capped at the cluster's limit.
-    args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
     let is_persistent = false;
     let request = args.into_request(is_persistent)?;
     // A name that is left here is an inherited one.
@@ -188,109 +182,55 @@ async fn join(
     acquire_leases(globals, client, request).await.map(Some)
 }
 
-/// Acquires ordinary, non-persistent leases. A grant that is already lost when it arrives is
-/// released and requested again.
+/// Acquires ordinary, non-persistent leases.
 async fn acquire_leases(
     globals: &GlobalArgs,
     client: &Client,
     mut request: LockRequest,
 ) -> Result<Vec<Lease>, CliError> {
-    // The id is generated here, so that the error after a lost response can show it to the user.
-    // Other commands may share an id that the user has chosen. A retry may therefore alter the
-    // request, or replace its id, only if the id is new.
-    let has_new_id = request.request_id.is_none();
-    request.request_id.get_or_insert_with(request_id);
-
-    let may_wait = request.wait_ms > Some(0);
     let mut owner_flag = String::new();
     // With a session, the server defaults to the session's owner.
     if request.owner.is_none() && request.session_id.is_none() {
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
         let owner = request.owner.insert(default_owner(globals));
-        if may_wait {
+        if request.wait_ms > Some(0) {
             resolve_owner(client, owner).await;
         }
         owner_flag = format!(" --owner {}", quoted(owner));
     }
 
-    let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
-    let wait_until = since_boot().saturating_add(wait);
-    let client = &client.for_acquire(wait_until);
+    // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
+    let without_signal = |error| CliError { signal: None, ..error };
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
-    let mut had_late_grant = false;
-    loop {
-        // Only a wait can outlast the TTL of the session, so only then is the session renewed.
-        let session_id = if may_wait { request.session_id.clone() } else { None };
-        let interrupted = async { Some(signals.next().await) };
-        let acquiring = waiting::acquire(client, &request, has_new_id, |_| {}, interrupted);
-        let wait_end = tokio::select! {
-            wait_end = acquiring => wait_end,
-            never = keep_alive(client, session_id) => never,
-        };
+    let mut interrupt = pin!(async { Some(signals.next().await) });
+    waiting::check_nesting(client, &request, interrupt.as_mut()).await.map_err(without_signal)?;
 
-        let retry_flags = format!(
-            "--request-id {}{owner_flag}",
-            request.request_id.as_deref().unwrap_or_default()
-        );
-        // Only a grant that cannot be used gets past the `match`. A late grant is one that was
-        // already lost when it arrived. It is requested again under a new id.
-        let (unused_leases, error) = match wait_end {
-            WaitEnd::Granted(leases, trust) => {
-                match client.confirm_unguarded_grant(&leases, trust).await {
-                    Ok(_trust) => return Ok(leases),
-                    // Another command with the user's request id may have the same leases.
-                    Err(error) if !has_new_id => {
-                        return Err(with_retry_advice(error, &retry_flags));
-                    }
-                    Err(error) => (leases, error),
-                }
-            }
-            WaitEnd::Failed(failure) if has_new_id && failure.is_late_grant() => {
-                (Vec::new(), failure)
-            }
-            WaitEnd::Failed(failure)
-                if has_new_id && failure.has_dropped_out() && since_boot() < wait_until =>
-            {
-                renew_request(&mut request, wait_until);
-                continue;
-            }
-            // The lock may have been granted, and only a retry with the same id finds out.
-            WaitEnd::Failed(failure) if matches!(failure, ClientError::Unknown(_)) => {
-                let late_grant = failure.after_late_grant().filter(|_| had_late_grant);
-                return Err(with_retry_advice(late_grant.unwrap_or(failure), &retry_flags));
-            }
-            WaitEnd::Failed(failure) => {
-                let late_grant = failure.after_late_grant().filter(|_| had_late_grant);
-                return Err(late_grant.map_or_else(|| request.to_error(failure), CliError::from));
-            }
-            // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
-            WaitEnd::Interrupted(error) => return Err(CliError { signal: None, ..error }),
-        };
+    let progress = Progress::new(client, &request);
+    let mut on_queued = |queued| progress.record(queued);
+    let mut acquire =
+        Acquire::new(client, request.to_acquire(), &mut on_queued).reporting_unused(NOT_STARTED);
+    let result = progress.show_during(acquire.leases(interrupt)).await;
 
-        waiting::discard_grant(client, &unused_leases, error).await?;
-        had_late_grant = true;
-        renew_request(&mut request, wait_until);
-    }
-}
-
-/// Gives a request the rest of its wait, and a new id. The old id would return the old result.
-fn renew_request(request: &mut LockRequest, wait_until: Duration) {
-    request.request_id = Some(request_id());
-    request.wait_ms = Some(ms(wait_until.saturating_sub(since_boot())));
-}
-
-/// Keeps the session of a waiting request alive. The calling script is blocked on this command and
-/// may be unable to renew the session itself.
-async fn keep_alive(client: &Client, session_id: Option<String>) -> ! {
-    let Some(session_id) = session_id else { pending::<!>().await };
-    loop {
-        let interval = match client.renew_session(&session_id).await {
-            Ok(session) => Duration::from_millis(session.ttl_ms / 3).max(RENEW_INTERVAL_MIN),
-            // The error is ignored, because the acquire request fails if the session has ended.
-            Err(_) => RENEW_INTERVAL_MIN,
-        };
-        sleep(interval).await;
+    let retry_flags = format!("--request-id {}{owner_flag}", acquire.request_id());
+    match result {
+        Ok((leases, _trust)) => Ok(leases),
+        // The grant for the user's own request id is not released, because other commands may have it.
+        Err(AcquireError::Unused(error)) if request.request_id.is_some() => {
+            Err(with_retry_advice(error, &retry_flags))
+        }
+        Err(AcquireError::Unused(error)) => {
+            waiting::finish_release(client).await;
+            Err(error.into())
+        }
+        // The lock may have been granted, and only a retry with the same id finds out.
+        Err(AcquireError::Failed(error @ ClientError::Unknown(_))) => {
+            Err(with_retry_advice(error, &retry_flags))
+        }
+        Err(AcquireError::Failed(error)) => Err(request.to_error(error)),
+        Err(AcquireError::Interrupted { by: signal, is_cancelled }) => {
+            Err(without_signal(waiting::interrupted_error(&request, signal, is_cancelled)))
+        }
     }
 }
 

@@ -224,7 +224,7 @@ mod tests {
                 reason: "stuck".to_owned(),
                 lock_delay: None,
             };
-            with_retry_advice(ClientError::Unknown("timeout".to_owned()), &args).message
+            with_retry_advice(ClientError::Unknown("timeout".into()), &args).message
         };
         assert!(advice(None).contains("oarlock force-release deploy --token TOKEN"));
         assert!(advice(Some(17)).contains("it is safe to retry"));

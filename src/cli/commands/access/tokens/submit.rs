@@ -127,7 +127,7 @@ mod tests {
         large.remove = vec!["x".repeat(64); 1_000];
         let rejected =
             |kind| ClientError::Refused(Problem::new(kind, "", 400, String::new()).into());
-        let lost = || ClientError::Unknown("broken pipe".to_owned());
+        let lost = || ClientError::Unknown("broken pipe".into());
         let suggests = |error, request| dry_run_error(error, request).message.contains("10 MiB");
         assert!(suggests(rejected("body-too-large"), &large) && suggests(lost(), &large));
         assert!(!suggests(rejected("bad-request"), &large));
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn unknown_outcome_gets_no_advice_about_locks() {
-        let failure = with_advice(ClientError::Unknown("broken pipe".to_owned()), "run it again");
+        let failure = with_advice(ClientError::Unknown("broken pipe".into()), "run it again");
         assert!(failure.message.ends_with("run it again"), "{}", failure.message);
         assert!(!failure.message.contains("oarlock inspect"), "{}", failure.message);
     }

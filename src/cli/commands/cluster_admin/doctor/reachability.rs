@@ -1,6 +1,6 @@
 //! Checks that all nodes respond to this host, and explains why one does not.
 
-use oarlock_client::ClientError;
+use oarlock_client::Cause;
 
 use super::reports::{NodeReport, cluster_views, member_ids, unless_incomplete};
 use super::{Finding, Verdict, fail, pass, warn};
@@ -71,7 +71,7 @@ fn describe_response_count(reports: &[NodeReport]) -> String {
             Err(ProbeError::Insecure(_)) => continue,
             Err(
                 ProbeError::Unresolved(_)
-                | ProbeError::NotListening(_)
+                | ProbeError::NotListening(..)
                 | ProbeError::Unresponsive(_)
                 | ProbeError::UnexpectedResponse(_),
             ) => {}
@@ -114,7 +114,7 @@ fn explain_failure(address: &str, error: &ProbeError) -> Option<(String, &'stati
         }
         ProbeError::Starting(_)
         | ProbeError::Unresolved(_)
-        | ProbeError::NotListening(_)
+        | ProbeError::NotListening(..)
         | ProbeError::Unresponsive(_) => return None,
     };
     Some(explanation)
@@ -161,8 +161,7 @@ fn are_missing_members_running(reports: &[NodeReport]) -> bool {
 /// Whether a node responded only that it is overloaded. It serves its status from memory, so the
 /// connection limit is the only possible cause.
 fn is_at_connection_limit(error: &ProbeError) -> bool {
-    let ProbeError::Unresponsive(message) = error else { return false };
-    ClientError::Unreachable(message.clone()).is_overloaded()
+    error.detail(Cause::Overloaded).is_some()
 }
 
 #[cfg(test)]
@@ -213,8 +212,9 @@ mod tests {
 
     #[test]
     fn node_at_connection_limit_is_not_reported_as_unreachable() {
-        let why = "n1:7400: overloaded, retry later: this node has too many open connections";
-        let cluster = Err(ProbeError::Unresponsive(why.to_owned()));
+        let why = "this node has too many open connections";
+        let cluster =
+            Err(ProbeError::Unresponsive(oarlock_client::Reason::new(Cause::Overloaded, why)));
         let found = reachable(&[NodeReport { cluster, ..node(1, |_| ()) }]).found;
         assert!(found.contains("n1:7400 is running, but rejects new connections"), "{found}");
     }

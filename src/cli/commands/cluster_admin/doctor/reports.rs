@@ -92,7 +92,7 @@ fn displaced_members(reports: &[NodeReport]) -> Vec<NodeReport> {
             let reason = format!("node {} responds at {address}", other.node_id);
             // The address alone would name the node that responded, and not this member.
             let label = format!("node {} ({reason})", member.id);
-            displaced.push(NodeReport::new(label, Err(ProbeError::Unresponsive(reason))));
+            displaced.push(NodeReport::new(label, Err(ProbeError::Unresponsive(reason.into()))));
         }
     }
     displaced
