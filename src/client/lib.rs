@@ -37,7 +37,7 @@ pub use config::options::Options;
 pub use error::{BadIdentity, ClientError, IdTokenError};
 pub use lease_deadline::Trust;
 #[doc(hidden)]
-pub use lock::acquire_loop::{Acquire, AcquireError};
+pub use lock::acquire_loop::{Acquire, AcquireLoopError};
 pub use lock::builder::LockBuilder;
 pub use lock::election::{Leadership, Observer};
 pub use lock::guard::{LockGuard, Renewals, Requests, UntilLost};

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use oarlock_client::wire::{Lease, TtlMs, WorkResult};
 use oarlock_client::{
-    Acquire, AcquireError, Client, ClientError, LockGuard, is_tick_taken, since_boot, tick_of_now,
+    Acquire, AcquireLoopError, Client, ClientError, LockGuard, is_tick_taken, since_boot,
+    tick_of_now,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -276,16 +277,16 @@ impl RunArgs {
         let stop_before = |leases: &[Lease]| Some(self.fit_stop_before(stop_before, leases));
         match progress.show_during(acquire.guard(stop_before, interrupt)).await {
             Ok(lock) => Ok(lock),
-            Err(AcquireError::Failed(failure)) => Err(self.acquire_error(&request, failure)),
-            Err(AcquireError::Unused(error)) if request.tick.is_some() => {
+            Err(AcquireLoopError::Failed(failure)) => Err(self.acquire_error(&request, failure)),
+            Err(AcquireLoopError::Unused(error)) if request.tick.is_some() => {
                 let message = format!("{error}\n{TICK_NOT_STARTED}");
                 Err(CliError::from(error).with_message(message))
             }
-            Err(AcquireError::Unused(error)) => {
+            Err(AcquireLoopError::Unused(error)) => {
                 waiting::finish_release(client).await;
                 Err(error.into())
             }
-            Err(AcquireError::Interrupted { by: signal, is_cancelled }) => {
+            Err(AcquireLoopError::Interrupted { by: signal, is_cancelled }) => {
                 Err(waiting::interrupted_error(&request, signal, is_cancelled))
             }
         }

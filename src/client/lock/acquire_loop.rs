@@ -55,7 +55,7 @@ pub struct Acquire<'a> {
 
 /// How an acquire has ended without its locks. `I` is the result of the caller's interruption.
 #[derive(Debug)]
-pub enum AcquireError<I> {
+pub enum AcquireLoopError<I> {
     /// The request was rejected, or has no final response.
     Failed(ClientError),
     /// The locks were granted, but could not be used.
@@ -69,9 +69,9 @@ pub enum AcquireError<I> {
     },
 }
 
-impl From<AcquireError<!>> for ClientError {
-    fn from(error: AcquireError<!>) -> Self {
-        let (AcquireError::Failed(error) | AcquireError::Unused(error)) = error;
+impl From<AcquireLoopError<!>> for ClientError {
+    fn from(error: AcquireLoopError<!>) -> Self {
+        let (AcquireLoopError::Failed(error) | AcquireLoopError::Unused(error)) = error;
         error
     }
 }
@@ -125,7 +125,7 @@ impl<'a> Acquire<'a> {
         &mut self,
         stop_before: impl Fn(&[Lease]) -> Option<Duration> + Sync,
         interrupt: impl Future<Output = I>,
-    ) -> Result<LockGuard, AcquireError<I>> {
+    ) -> Result<LockGuard, AcquireLoopError<I>> {
         let (leases, trust) = self.acquire_loop(Some(&stop_before), interrupt).await?;
         let stop_before = stop_before(&leases);
         Ok(self.client.start_guard(leases, trust, stop_before, LateRelease::Harmless))
@@ -135,7 +135,7 @@ impl<'a> Acquire<'a> {
     pub async fn leases<I>(
         &mut self,
         interrupt: impl Future<Output = I>,
-    ) -> Result<(Vec<Lease>, Trust), AcquireError<I>> {
+    ) -> Result<(Vec<Lease>, Trust), AcquireLoopError<I>> {
         self.acquire_loop(None, interrupt).await
     }
 
@@ -144,20 +144,21 @@ impl<'a> Acquire<'a> {
         &mut self,
         notice: Notice<'_>,
         interrupt: impl Future<Output = I>,
-    ) -> Result<Grant, AcquireError<I>> {
+    ) -> Result<Grant, AcquireLoopError<I>> {
         let mut interrupt = pin!(interrupt);
         let mut had_late_grant = false;
         let mut superseded_by = None;
         loop {
             match self.acquire_once(notice, interrupt.as_mut()).await {
-                Err(AcquireError::Unused(error)) if self.retries_after(&error) => {
+                Err(AcquireLoopError::Unused(error)) if self.retries_after(&error) => {
                     had_late_grant = true;
                     sleep(jitter(RETRY_DELAY)).await;
                 }
-                Err(AcquireError::Failed(error)) if self.requeues(&error, &mut superseded_by) => {}
-                Err(AcquireError::Failed(error)) if had_late_grant => {
-                    let late_grant = after_late_grant(&error).map(AcquireError::Unused);
-                    return Err(late_grant.unwrap_or(AcquireError::Failed(error)));
+                Err(AcquireLoopError::Failed(error))
+                    if self.requeues(&error, &mut superseded_by) => {}
+                Err(AcquireLoopError::Failed(error)) if had_late_grant => {
+                    let late_grant = after_late_grant(&error).map(AcquireLoopError::Unused);
+                    return Err(late_grant.unwrap_or(AcquireLoopError::Failed(error)));
                 }
                 result => return result,
             }
@@ -172,7 +173,7 @@ impl<'a> Acquire<'a> {
         &mut self,
         notice: Notice<'_>,
         interrupt: Pin<&mut impl Future<Output = I>>,
-    ) -> Result<Grant, AcquireError<I>> {
+    ) -> Result<Grant, AcquireLoopError<I>> {
         let (client, request, id_source) = (self.client, &self.request, self.id_source);
         let call = self.call.follow_up();
         let mut pending = PendingAcquire::new(client, &call, id_source, || request.clone());
@@ -192,7 +193,7 @@ impl<'a> Acquire<'a> {
                     let _connection_guard = pending.is_queued().then_some(sending);
                     let cancelling = timeout(RELEASE_TIMEOUT, Box::pin(pending.cancel(self.failure)));
                     let is_cancelled = cancelling.await.unwrap_or(false);
-                    return Err(AcquireError::Interrupted { by, is_cancelled });
+                    return Err(AcquireLoopError::Interrupted { by, is_cancelled });
                 }
                 result = &mut sending => result,
                 never = keep_session(client, &request.request) => never,
@@ -205,9 +206,11 @@ impl<'a> Acquire<'a> {
                 pending.record_error(&error);
                 // The lease has expired before a node could respond, so there is nothing to release.
                 if is_late_grant(&error) && id_source != IdSource::Application {
-                    return Err(AcquireError::Unused(ClientError::late_grant(&error.to_string())));
+                    return Err(AcquireLoopError::Unused(ClientError::late_grant(
+                        &error.to_string(),
+                    )));
                 }
-                return Err(AcquireError::Failed(error));
+                return Err(AcquireLoopError::Failed(error));
             }
         };
 
@@ -227,7 +230,7 @@ impl<'a> Acquire<'a> {
             Ok(trust) => Ok((leases, trust)),
             Err(error) => {
                 Box::pin(self.discard_grant(&leases, &error)).await;
-                Err(AcquireError::Unused(error))
+                Err(AcquireLoopError::Unused(error))
             }
         }
     }
@@ -403,7 +406,7 @@ mod tests {
 
         let result = Acquire::new(&client, request, &mut drop).leases(interrupted).await;
         assert!(
-            matches!(result, Err(AcquireError::Interrupted { is_cancelled: true, .. })),
+            matches!(result, Err(AcquireLoopError::Interrupted { is_cancelled: true, .. })),
             "{result:?}"
         );
     }

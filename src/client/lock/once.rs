@@ -8,7 +8,7 @@ use crate::clock::ms;
 use crate::error::ClientError;
 use crate::host::with_host;
 use crate::lease_deadline::Trust;
-use crate::lock::acquire_loop::{Acquire, AcquireError};
+use crate::lock::acquire_loop::{Acquire, AcquireLoopError};
 use crate::lock::builder::TTL;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
@@ -69,11 +69,13 @@ impl Client {
             .reporting_unused("the job did not start");
         match acquire.guard(|_| None, pending::<!>()).await {
             Ok(guard) => Ok(Some(guard.failing_on_drop())),
-            Err(AcquireError::Failed(ClientError::Refused(problem))) if is_tick_taken(&problem) => {
+            Err(AcquireLoopError::Failed(ClientError::Refused(problem)))
+                if is_tick_taken(&problem) =>
+            {
                 Ok(None)
             }
             // The grant has used up the tick.
-            Err(AcquireError::Unused(ClientError::Unknown(reason))) => {
+            Err(AcquireLoopError::Unused(ClientError::Unknown(reason))) => {
                 let advice = "to run this tick, acquire the lock without `once`";
                 Err(ClientError::Unknown(reason.reword(|why| format!("{why}; {advice}"))))
             }

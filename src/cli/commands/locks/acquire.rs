@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{Lease, Leases, TtlMs};
-use oarlock_client::{Acquire, AcquireError, Client, ClientError};
+use oarlock_client::{Acquire, AcquireLoopError, Client, ClientError};
 use oarlock_core::limits;
 
 use crate::cli::CliError;
@@ -216,19 +216,19 @@ async fn acquire_leases(
     match result {
         Ok((leases, _trust)) => Ok(leases),
         // The grant for the user's own request id is not released, because other commands may have it.
-        Err(AcquireError::Unused(error)) if request.request_id.is_some() => {
+        Err(AcquireLoopError::Unused(error)) if request.request_id.is_some() => {
             Err(with_retry_advice(error, &retry_flags))
         }
-        Err(AcquireError::Unused(error)) => {
+        Err(AcquireLoopError::Unused(error)) => {
             waiting::finish_release(client).await;
             Err(error.into())
         }
         // The lock may have been granted, and only a retry with the same id finds out.
-        Err(AcquireError::Failed(error @ ClientError::Unknown(_))) => {
+        Err(AcquireLoopError::Failed(error @ ClientError::Unknown(_))) => {
             Err(with_retry_advice(error, &retry_flags))
         }
-        Err(AcquireError::Failed(error)) => Err(request.to_error(error)),
-        Err(AcquireError::Interrupted { by: signal, is_cancelled }) => {
+        Err(AcquireLoopError::Failed(error)) => Err(request.to_error(error)),
+        Err(AcquireLoopError::Interrupted { by: signal, is_cancelled }) => {
             Err(without_signal(waiting::interrupted_error(&request, signal, is_cancelled)))
         }
     }
