@@ -69,7 +69,7 @@ const DESCRIPTIONS: &[(&str, &str, &str)] = &[
     ("history", "before",
         "The `next` of the previous response, to get the next page."),
     ("history", "as",
-        "Only the grants of this named holder of your identity."),
+        "Only the grants and waits of this named holder of your identity."),
     ("grant", "token",
         "The fencing token of the grant to find."),
     ("grant", "lock",
@@ -78,6 +78,8 @@ const DESCRIPTIONS: &[(&str, &str, &str)] = &[
         "Lists the recent grants of the locks whose names start with this text."),
     ("grant", "after",
         "The `next` of the previous response, to poll. The results may overlap."),
+    ("grant", "since_ms",
+        "Omits what ended before this time, in milliseconds since 1970."),
     ("remove-member", "force",
         "Removes a voter even if fewer than three would remain, or too few of them respond. The \
          last voter cannot be removed."),
