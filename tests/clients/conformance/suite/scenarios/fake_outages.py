@@ -37,11 +37,14 @@ async def _calls_fail(context: Context, outage: str) -> None:
     read, _ = await asyncio.gather(client.inspect(name), acquire.refused(error))
     if read.outcome != "refused unreachable":
         raise ConformanceError(f"{client}: reported `{read}` for a read; expected unreachable")
-    await in_thread(fake.set_outage, "none")
 
-    # The client may release an unknown grant in the background, but the lock keeps its last token.
+    # A running client may send the acquire again in the background, to learn what it has to release.
+    client.stop()
+    await in_thread(fake.set_outage, "none")
     if bool((await context.lock_state(name)).get("last_token")) != is_applied:
         raise TimingError(f"{acquire}: expected that it was {'' if is_applied else 'not '}granted")
+    client.resume()
+
     after = client.lock(name, options=LockOptions(LONG, wait=600))
     await after.held()
     await after.release()
