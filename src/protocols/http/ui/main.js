@@ -35,7 +35,7 @@ const RECONNECT_MS = 1_000;
 const BURST_MS = 200;
 // Timelines cover hours, so they need not be refreshed for every event.
 const TIMELINE_REFRESH_MS = 2_000;
-// Counting the failed jobs scans the whole history, in addition to the scan for the list.
+// The count of failed jobs takes a second request, and is less urgent than the list.
 const FAILED_REFRESH_MS = 2_000;
 
 const resource = (read, gapMs = BURST_MS) => new PolledResource(read, gapMs, drawSoon);
