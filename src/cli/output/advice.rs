@@ -53,9 +53,8 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
 
     // `acquire` also parses `--background`, but then needs a holder name. The flag is therefore
     // suggested only for `lock`, which is recognized as the only command with `--take-over`.
-    if !accepts(TAKE_OVER) {
-        suggestions.retain(|suggestion| suggestion.words != BACKGROUND);
-    }
+    // Each check parses the whole command line, and every exit of `oarlock run` passes through here.
+    suggestions.retain(|suggestion| suggestion.words != BACKGROUND || accepts(TAKE_OVER));
 
     if !suggestions.is_empty() {
         let alternatives: Vec<String> = suggestions
