@@ -76,7 +76,7 @@ struct ScannedLock {
 }
 
 /// Reads every lock from the rows and from point lookups, without the index of `machine`.
-fn scan(machine: &Machine, limits: Limits) -> BTreeMap<LockName, ScannedLock> {
+fn scan(machine: &Machine, &limits: &Limits) -> BTreeMap<LockName, ScannedLock> {
     let mut ended: BTreeMap<LockName, Vec<PastGrant>> = BTreeMap::new();
     let mut ring = Vec::new();
     for (key, row) in machine.rows() {
@@ -263,7 +263,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(seed: u64, limits: Limits) -> Self {
+    fn new(seed: u64, &limits: &Limits) -> Self {
         Self {
             machine: Machine::with_limits(limits),
             clients: CommandGenerator::new(seed),
@@ -345,7 +345,7 @@ fn run(seed: u64) {
         detailed_locks_max: 20,
         ..Limits::default()
     };
-    let mut cluster = Cluster::new(seed, limits);
+    let mut cluster = Cluster::new(seed, &limits);
     if seed.is_multiple_of(2) {
         for _ in 0..300 {
             cluster.start_job("prod/crowded", LeaseLifetime::Forever);
@@ -364,7 +364,7 @@ fn run(seed: u64) {
             }
         }
 
-        let scanned = scan(&cluster.machine, limits);
+        let scanned = scan(&cluster.machine, &limits);
         for _ in 0..4 {
             let (ranges, params) = cluster.random_query();
             let mut search = OverviewSearch::new(ranges.clone(), params.clone());
@@ -397,7 +397,7 @@ fn overview_index_matches_plain_scan() {
 #[test]
 fn overview_index_spares_later_queries_the_unrelated_locks() {
     // A third of the locks each are held, finished and failed, in the ring or in the archive.
-    let mut cluster = Cluster::new(1, Limits { history_max: 4_096, ..Limits::default() });
+    let mut cluster = Cluster::new(1, &Limits { history_max: 4_096, ..Limits::default() });
     for number in 0..18_000 {
         let lock = format!("team-{}/{:x}", number % 3, cluster.rng.below(u64::MAX));
         cluster.clients.now = cluster.clients.now.plus_ms(100);

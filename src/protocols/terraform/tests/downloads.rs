@@ -102,7 +102,7 @@ async fn state_is_sent_compressed_if_client_accepts_that() {
     for (id, size) in sizes.enumerate() {
         let state: Vec<u8> = (0..=u8::MAX).cycle().take(size).collect();
         node.store_chunks(id, &[zlib(&state), vec![0; id % 2 * 9]].concat()).await;
-        assert!(read("deflate").await == zlib(&state), "{size} bytes");
+        assert_eq!(read("deflate").await, zlib(&state), "{size} bytes");
 
         let gzip = read("gzip").await;
         let (data, trailer) = gzip[10..].split_at(gzip.len() - 18);
