@@ -41,12 +41,14 @@ QUICK_WORKLOADS = {"shared connection": "shared 1 64 40 500"}
 # The figures per pair, by names such as "shared connection: leader: allocations".
 Figures = dict[str, float]
 
+
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="count one workload in the build of the tests, as CI does")
     parser.add_argument("--save", action="store_true", help="write the counts as the new baseline")
     parser.add_argument("--profiles", type=Path, help="keep the profiles in this directory, for callgrind_annotate")
     return parser.parse_args()
+
 
 def build(is_quick: bool) -> Path:
     """Builds the workload, and returns its path. Callgrind needs the symbols, which `dist` strips."""
@@ -63,6 +65,7 @@ def build(is_quick: bool) -> Path:
             return Path(message["executable"])
     sys.exit("cargo did not build the benchmark `counts`")
 
+
 def count(program: Path, workloads: dict[str, str], profiles: Path) -> Figures:
     figures: Figures = {}
     for workload, arguments in workloads.items():
@@ -77,9 +80,11 @@ def count(program: Path, workloads: dict[str, str], profiles: Path) -> Figures:
                 figures[f"{workload}: {participant}: {name.replace('_', ' ')}"] = round(total / pairs, 3)
     return figures
 
+
 def compiler() -> str:
     version = subprocess.check_output(["rustc", "--version"], text=True).split()[1]
     return f"rustc {version} on {platform.machine()}"
+
 
 def compare(figures: Figures, baseline: Figures, has_same_compiler: bool) -> list[str]:
     """Prints each figure beside its baseline, and returns the problems."""
@@ -96,6 +101,7 @@ def compare(figures: Figures, baseline: Figures, has_same_compiler: bool) -> lis
         if is_comparable and abs(now / before - 1) > TOLERANCE:
             problems.append(f"{name}: {now / before:.2f} times the baseline")
     return problems
+
 
 def main() -> None:
     arguments = parse_arguments()
@@ -116,6 +122,7 @@ def main() -> None:
     if problems:
         failures = [f"FAILED: {problem}" for problem in problems]
         sys.exit("\n".join([*failures, "If the change is intended, run this command again with --save."]))
+
 
 if __name__ == "__main__":
     main()
