@@ -4,6 +4,9 @@ A program gets a job in JSON as its last argument, with `system`, `address`, `wo
 `duration_ms`. Its workers share one client, and each acquires and releases its own lock in a closed loop. A worker
 completes at least one pair in the warm-up, and one in the measurement. The program prints `per_s` and `client_cpu_us`
 as JSON, or fails if any request has failed.
+
+A job may also have `prefix`, which precedes the lock names. For oarlock, `ttl_s` replaces the TTL, and with `hold_s`
+a worker holds its lock for that long, except with Python's threads.
 """
 
 import os

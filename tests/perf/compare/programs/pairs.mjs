@@ -2,6 +2,7 @@
 
 import { randomUUID } from "node:crypto";
 import { createRequire } from "node:module";
+import { setTimeout as sleep } from "node:timers/promises";
 
 const TTL_S = 60;
 const WAIT_S = 60;
@@ -10,13 +11,14 @@ const RELEASE_SCRIPT = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 e
 
 /** By system: connects, and returns a function that acquires and releases a lock. */
 const CONNECT = {
-  async oarlock(address) {
+  async oarlock({ address, ttl_s: ttl = TTL_S, hold_s: holdS }) {
     const { Client } = await import("../../../../clients/typescript/src/index.mjs");
     const client = new Client({ endpoints: [address] });
-    return (name) => client.lock(name, { ttl: TTL_S, wait: WAIT_S }, () => {});
+    const work = holdS ? () => sleep(holdS * 1000) : () => {};
+    return (name) => client.lock(name, { ttl, wait: WAIT_S }, work);
   },
 
-  async redis(address) {
+  async redis({ address }) {
     // Unlike `import`, `require` searches NODE_PATH.
     const { createClient } = createRequire(import.meta.url)("redis");
     const socket = { connectTimeout: WAIT_S * 1000 };
@@ -36,11 +38,11 @@ const CONNECT = {
 };
 
 /** Runs the workers for this long, and returns the number of pairs. */
-async function run(pair, workers, durationMs) {
+async function run(pair, { workers, prefix = "" }, durationMs) {
   const deadline = performance.now() + durationMs;
   let pairs = 0;
   await Promise.all(Array.from({ length: workers }, async (_, worker) => {
-    const name = `typescript/${worker}`;
+    const name = `${prefix}typescript/${worker}`;
     do {
       await pair(name);
       pairs += 1;
@@ -50,12 +52,12 @@ async function run(pair, workers, durationMs) {
 }
 
 const job = JSON.parse(process.argv[2]);
-const pair = await CONNECT[job.system](job.address);
-await run(pair, job.workers, job.warmup_ms);
+const pair = await CONNECT[job.system](job);
+await run(pair, job, job.warmup_ms);
 
 const startedAt = performance.now();
 const cpuBefore = process.cpuUsage();
-const pairs = await run(pair, job.workers, job.duration_ms);
+const pairs = await run(pair, job, job.duration_ms);
 const { user, system } = process.cpuUsage(cpuBefore);
 const elapsedS = (performance.now() - startedAt) / 1000;
 const figures = { per_s: pairs / elapsedS, client_cpu_us: (user + system) / pairs };

@@ -32,13 +32,15 @@ def connect(system: str, address: str) -> Callable[[str], AbstractContextManager
     return lambda name: peer.lock(name, timeout=TTL_S, blocking_timeout=WAIT_S)
 
 
-def connect_async(system: str, address: str) -> Callable[[str], AbstractAsyncContextManager[object, bool | None]]:
+def connect_async(
+    system: str, address: str, ttl_s: float
+) -> Callable[[str], AbstractAsyncContextManager[object, bool | None]]:
     """Returns a function that creates a lock of the asynchronous API."""
     if system == "oarlock":
         import oarlock
 
         client = oarlock.AsyncClient([address])
-        return lambda name: client.lock(name, ttl=TTL_S, wait=WAIT_S)
+        return lambda name: client.lock(name, ttl=ttl_s, wait=WAIT_S)
 
     import redis.asyncio
 
@@ -63,8 +65,8 @@ def in_threads(system: str, address: str) -> Workload:
     return run
 
 
-def in_tasks(system: str, address: str) -> Workload:
-    new_lock = connect_async(system, address)
+def in_tasks(system: str, address: str, ttl_s: float, hold_s: float) -> Workload:
+    new_lock = connect_async(system, address, ttl_s)
     # The connections of the warm-up belong to this loop, so the measurement must use it too.
     loop = asyncio.new_event_loop()
 
@@ -72,6 +74,8 @@ def in_tasks(system: str, address: str) -> Workload:
         pairs = 0
         while pairs == 0 or time.monotonic() < deadline:
             async with new_lock(name):
+                if hold_s:
+                    await asyncio.sleep(hold_s)
                 pairs += 1
         return pairs
 
@@ -83,8 +87,11 @@ def in_tasks(system: str, address: str) -> Workload:
 
 def main() -> None:
     style, job = sys.argv[1], json.loads(sys.argv[2])
-    run = {"threads": in_threads, "asyncio": in_tasks}[style](job["system"], job["address"])
-    names = [f"python-{style}/{worker}" for worker in range(job["workers"])]
+    if style == "threads":
+        run = in_threads(job["system"], job["address"])
+    else:
+        run = in_tasks(job["system"], job["address"], job.get("ttl_s", TTL_S), job.get("hold_s", 0))
+    names = [f"{job.get('prefix', '')}python-{style}/{worker}" for worker in range(job["workers"])]
     run(names, time.monotonic() + job["warmup_ms"] / 1000)
 
     started_at, cpu_before_s = time.monotonic(), time.process_time()

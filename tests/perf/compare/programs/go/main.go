@@ -22,18 +22,21 @@ type job struct {
 	Workers    int    `json:"workers"`
 	WarmupMs   int    `json:"warmup_ms"`
 	DurationMs int    `json:"duration_ms"`
+	Prefix     string `json:"prefix"`
+	TTLS       int    `json:"ttl_s"`
+	HoldS      int    `json:"hold_s"`
 }
 
 // pair acquires and releases the lock of one worker.
 type pair func() error
 
 func main() {
-	var job job
+	job := job{TTLS: int(ttl.Seconds())}
 	check(json.Unmarshal([]byte(os.Args[1]), &job))
 	newPair := connect(job)
 	workers := make([]pair, job.Workers)
 	for number := range workers {
-		workers[number] = newPair(fmt.Sprint("go/", number))
+		workers[number] = newPair(fmt.Sprint(job.Prefix, "go/", number))
 	}
 	run(workers, job.WarmupMs)
 

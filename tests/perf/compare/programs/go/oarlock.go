@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"time"
 
 	"oarlock"
 )
@@ -12,7 +13,11 @@ import (
 func connect(job job) func(name string) pair {
 	client, err := oarlock.New(oarlock.Options{Endpoints: []string{job.Address}})
 	check(err)
-	work := func(*oarlock.Lock) error { return nil }
+	ttl, hold := time.Duration(job.TTLS)*time.Second, time.Duration(job.HoldS)*time.Second
+	work := func(*oarlock.Lock) error {
+		time.Sleep(hold)
+		return nil
+	}
 	return func(name string) pair {
 		return func() error {
 			return client.Do(context.Background(), name, work, oarlock.TTL(ttl), oarlock.Wait(wait))
