@@ -24,6 +24,6 @@ check_types tests/clients/conformance suite
 check_types tests/clients/examples harness
 check_types tests/support . with-cluster
 MYPYPATH=$MYPYPATH:$PWD/clients/python/src check_types tests/compat/ordinary .
-for folder in cluster/package tests/compat/{differential,released} tests/perf/{compare,counts,figures,noisy_neighbour,rewrites,storms}; do
+for folder in cluster/package tests/compat/{differential,released} tests/perf/{compare,counts,features,figures,noisy_neighbour,rewrites,storms}; do
     check_types "$folder" .
 done
