@@ -98,7 +98,7 @@ export function gathered(holds, present, now, givenUp = []) {
     const ms = hold.grant.waited_ms ?? 0;
     if (ms >= WAIT_MS) waits.push({ from: hold.from - ms, until: hold.from, client: hold.grant, ms });
   }
-  for (const wait of givenUp.filter((it) => it.waited_ms >= WAIT_MS)) {
+  for (const wait of givenUp) {
     of(wait.lock).waits.push({ from: Date.parse(wait.since), until: Date.parse(wait.until), client: wait, ms: wait.waited_ms, hasGivenUp: true });
   }
   for (const lock of present) {

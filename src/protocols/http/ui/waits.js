@@ -1,9 +1,8 @@
 // The waits that ended without a grant: who gave up, after how long, and what was in the way.
 
-import { because, clientLabel, clientText, purposeOf } from './clients.js';
+import { because, clientLabel, clientText, purposeOf, reasonOf } from './clients.js';
 import { between, byId, fill, make, named } from './dom.js';
 import { counted, dateTime, duration, number } from './format.js';
-import { WAIT_MS } from './intervals.js';
 import { lockLink } from './navigation.js';
 
 // A list shows this many of the longest waits, and counts the others.
@@ -34,17 +33,17 @@ export function blockersOf({ lock, blocked_by: blockers, multi_lock: isMultiLock
 /** Returns the number of requests that these waits stand for. */
 const requestsOf = (waits) => waits.reduce((sum, wait) => sum + wait.requests + wait.omitted, 0);
 
-const longestFirst = (waits) => waits.filter((wait) => wait.waited_ms >= WAIT_MS).sort((a, b) => b.waited_ms - a.waited_ms);
+const longestFirst = (waits) => [...waits].sort((a, b) => b.waited_ms - a.waited_ms);
 
 /** Renders the list items for some waits, the latest first. */
 export function waitItems(waits, now, showsLocks) {
   const listed = longestFirst(waits).slice(0, WAITS_MAX).sort((a, b) => b.until.localeCompare(a.until));
   const others = requestsOf(waits) - listed.reduce((sum, wait) => sum + wait.requests, 0);
   const items = listed.map((wait) => make('li', '',
-    make('p', '', make('b', '', clientLabel(wait)), ` waited ${duration(wait.waited_ms)}`, showsLocks && [' for ', lockLink(wait.lock)], because(purposeOf(wait))),
+    make('p', '', make('b', '', clientLabel(wait)), ` waited ${duration(wait.waited_ms)}`, showsLocks && [' for ', lockLink(wait.lock)]),
     blockersOf(wait),
-    make('p', 'soft', between(' · ', [dateTime(Date.parse(wait.since), now), endOf(wait)]))));
-  return [items, others > 0 && make('li', 'soft', `${listed.length ? 'and ' : ''}${counted(others, 'shorter or older request')}`)].flat().filter(Boolean);
+    make('p', 'soft', between(' · ', [dateTime(Date.parse(wait.since), now), endOf(wait), reasonOf(wait)]))));
+  return [items, others > 0 && make('li', 'soft', `and ${counted(others, 'shorter or older request')}`)].flat().filter(Boolean);
 }
 
 /** Shows who gave up under the selected prefix, within the maximum time range of the timelines. */

@@ -82,7 +82,7 @@ impl Selection<'_> {
             remarks.extend(page.next.map(|next| format!("more: --before {next}")));
             page.grants
         } else {
-            if recent.grants.len() > limit || recent.more {
+            if recent.grants.len() > limit {
                 remarks.push("older grants are omitted: use --limit or a longer prefix".to_owned());
             }
             recent.grants.truncate(limit);
@@ -114,6 +114,10 @@ impl Selection<'_> {
     fn remarks_on(&self, recent: &RecentGrants) -> Vec<String> {
         let mut remarks =
             Vec::from_iter(partial_view_note(&recent.only).lines().map(str::to_owned));
+
+        if recent.more {
+            remarks.push("older overrides and freezes are missing behind newer grants".to_owned());
+        }
 
         let omitted_count: u64 = recent.waits.iter().map(|wait| wait.omitted).sum();
         if omitted_count > 0 {

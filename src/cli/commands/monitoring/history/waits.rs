@@ -52,7 +52,9 @@ fn describe_blocker(blocker: &Blocker, display_name: DisplayName<'_>) -> String 
         Some(owner) => display_name(owner, metadata),
         None => "an earlier holder".to_owned(),
     };
-    if let Some(token) = blocker.token {
+    if let Some(token) = blocker.token
+        && blocker.frozen.is_none()
+    {
         let _ = write!(client, " (token {token})");
     }
 
