@@ -56,6 +56,14 @@ class Event:
         """The fencing tokens of a grant."""
         return [int(token) for token in self.rest[0].split(",")]
 
+    def expect(self, case: object, outcome: str, *texts: str, without: str = "") -> None:
+        """Raises unless the event has this outcome and these texts. A short timeout may end too soon for that."""
+        message = str(self)
+        if self.outcome != outcome or not all(text in message for text in texts):
+            raise TimingError(f"{case}: reported `{self}`; expected `{outcome}` with {texts}")
+        if without and without in message:
+            raise TimingError(f"{case}: reported `{self}`, which must not contain `{without}`")
+
 
 @dataclass(frozen=True)
 class LockOptions:

@@ -163,6 +163,10 @@ class Context:
         """Starts a server with scripted responses."""
         return await self._servers.enter_async_context(run_mock_server(handler))
 
+    def refusing_endpoint(self) -> str:
+        """Returns an endpoint at which nothing listens."""
+        return f"127.0.0.1:{reserve_port(self._servers)}"
+
     async def name_server(self) -> NameServer:
         """Starts a name server, or skips the scenario if the suite lacks the privileges."""
         return await self._servers.enter_async_context(run_name_server())

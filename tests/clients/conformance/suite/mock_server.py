@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import json
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -53,6 +53,11 @@ class Request:
         return f"{self.method} {self.path}"
 
     @property
+    def lock(self) -> str:
+        """The last segment of the path, which is the name in a request for one lock."""
+        return self.path.partition("?")[0].rpartition("/")[2]
+
+    @property
     def token(self) -> str:
         """The bearer token."""
         return self.headers.get("authorization", "").removeprefix("Bearer ")
@@ -87,6 +92,8 @@ class Response:
     ends_stream: bool = False
     #: Further header lines, such as `Location: /login`.
     headers: tuple[str, ...] = ()
+    #: On a dedicated connection, the server sends the response only once this event is set.
+    after: asyncio.Event | None = None
 
     def encode(self) -> bytes:
         """Returns the bytes to send. An event stream stays open, unless `ends_stream` is set."""
@@ -129,7 +136,7 @@ def event_stream(kind: str, data: object) -> Response:
 
 def healthy(request: Request) -> Response:
     """Responds like a node at which every lock is free. A watch reports an event with the revision 7."""
-    name = request.path.rpartition("/")[2]
+    name = request.lock
     lease = {"lease_id": "1e" * 16, "lock": name, "token": 7}
     if request.is_acquire or request.is_renewal:
         ttl_ms = request.body["ttl_ms"] if request.is_acquire else RENEWED_TTL_MS
@@ -158,6 +165,16 @@ def scripted(*responses: Response, then: Handler = healthy) -> Handler:
 def always(response: Response) -> Handler:
     """Returns a handler that sends the same response to every request."""
     return lambda _: response
+
+
+def only_grants(others: Handler) -> Handler:
+    """Returns a handler that grants every lock, and passes renewals and all other requests to `others`."""
+    return lambda request: healthy(request) if request.is_acquire else others(request)
+
+
+def per_lock(handlers: Mapping[str, Handler]) -> Handler:
+    """Returns a handler that selects another one by the lock's name, so that cases can run concurrently."""
+    return lambda request: handlers.get(request.lock, healthy)(request)
 
 
 class MockServer:
@@ -200,6 +217,8 @@ class MockServer:
                     return
                 else:
                     response = UPGRADE_REFUSED
+                if response.after is not None:
+                    await response.after.wait()
                 if response.content_type == STREAM:
                     self._streams.append(writer)
                 writer.write(response.encode())

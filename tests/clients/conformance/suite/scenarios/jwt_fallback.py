@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+from testbed import eventually_async
+
 from ..client import LockOptions
 from ..context import LONG, MOCK, WITH_CALLS, Context, scenario
 from ..failure import expect
@@ -9,9 +16,10 @@ from ..mock_server import Handler, Request, Response, always, event_stream, heal
 from .credentials import replace_file
 from .id_tokens import UNAUTHENTICATED, jwt
 
-#: JWTs of three signing keys. `SAME_ID` stands for a new key that has the id of the old one.
+#: JWTs of five signing keys. `SAME_ID` stands for a new key that has the id of the old one.
 OLD, SAME_ID = jwt(0), jwt(1)
 NEW, NEWER, THIRD = jwt(2, key="new"), jwt(3, key="new"), jwt(4, key="third")
+FOURTH, FIFTH = jwt(5, key="fourth"), jwt(6, key="fifth")
 FORBIDDEN = problem("forbidden", 403)
 
 
@@ -44,6 +52,22 @@ class KeyRotation:
         self.node.requests.clear()
         expect("the result of `inspect`", (await self.client.inspect("a")).outcome, outcome)
         expect("the tokens of its attempts", tuple(request.token for request in self.node.requests), tokens)
+
+    @contextlib.asynccontextmanager
+    async def slow_request(self, handler: Handler) -> AsyncIterator[None]:
+        """Sends a request whose first attempt gets the handler's response after the block. It must succeed."""
+        resume, usual = asyncio.Event(), self.node.handler
+        self.node.reset(lambda request: replace(handler(request), after=resume))
+        result = asyncio.ensure_future(self.client.inspect("slow"))
+        try:
+            await eventually_async("the slow request has arrived", lambda: bool(self.node.requests))
+            self.node.reset(usual)
+            yield
+            self.node.requests.clear()
+            resume.set()
+            expect("the result of the slow request", (await result).outcome, "sees")
+        finally:
+            result.cancel()
 
 
 @scenario("JWT fallback: a JWT of an unknown key is replaced by the accepted one, until a new one comes", MOCK)
@@ -113,6 +137,57 @@ async def access_token(context: Context) -> None:
     await rotation.expect_tokens("access-token")
     await rotation.rotate(NEWER)
     await rotation.expect_tokens(NEWER, outcome="refused unauthenticated")
+
+
+@scenario("JWT fallback: a slow success accepts its own JWT, unless a later one is", MOCK, languages=WITH_CALLS)
+async def slow_success(context: Context) -> None:
+    rotation = await KeyRotation().start(context)
+    await rotation.rotate(NEW)
+    async with rotation.slow_request(healthy):
+        await rotation.rotate(THIRD)
+        await rotation.expect_tokens(THIRD, OLD)
+    rotation.node.handler = accepts(NEW)
+    await rotation.expect_tokens(NEW)
+
+    async with rotation.slow_request(healthy):
+        rotation.node.handler = accepts(FOURTH)
+        await rotation.rotate(FOURTH)
+        await rotation.expect_tokens(FOURTH)
+    await rotation.rotate(FIFTH)
+    await rotation.expect_tokens(FIFTH, FOURTH)
+
+
+@scenario("JWT fallback: a slow 401 is retried if the JWTs have changed meanwhile", MOCK, languages=WITH_CALLS)
+async def slow_rejection(context: Context) -> None:
+    rotation = await KeyRotation().start(context)
+    await rotation.rotate(NEW)
+    async with rotation.slow_request(always(UNAUTHENTICATED)):
+        await rotation.expect_tokens(NEW, OLD)
+        await rotation.rotate(NEWER)
+    expect("the tokens of the retries", [request.token for request in rotation.node.requests], [NEWER, OLD])
+
+    # The cluster has fetched the key after it rejected the slow request.
+    await rotation.rotate(THIRD)
+    async with rotation.slow_request(always(UNAUTHENTICATED)):
+        rotation.node.handler = accepts(THIRD)
+        await rotation.expect_tokens(THIRD)
+
+
+@scenario("JWT fallback: concurrent requests all fall back", MOCK, languages=WITH_CALLS)
+async def concurrent_requests(context: Context) -> None:
+    rotation = await KeyRotation().start(context)
+    client, node, have_arrived = rotation.client, rotation.node, asyncio.Event()
+    await rotation.rotate(NEW)
+
+    def respond_together(request: Request) -> Response:
+        if len(node.requests) == 3:
+            have_arrived.set()
+        return replace(accepts(OLD)(request), after=have_arrived)
+
+    node.reset(respond_together)
+    events = await asyncio.gather(*map(client.inspect, "abc"))
+    expect("the results", [event.outcome for event in events], ["sees"] * 3)
+    expect("the tokens", [request.token for request in node.requests], [NEW] * 3 + [OLD] * 3)
 
 
 @scenario("JWT fallback: a watch falls back, and its stream counts as an acceptance", MOCK, languages=WITH_CALLS)

@@ -9,13 +9,15 @@ from urllib.parse import quote
 
 from testbed import eventually_async, in_thread
 
-from ..client import LockOptions
-from ..context import LONG, WITH_CALLS, Context, scenario
-from ..failure import within
+from ..client import Lock, LockOptions
+from ..context import LONG, MOCK, WITH_CALLS, Context, scenario
+from ..failure import expect, within
+from ..mock_server import MockServer, Response, always, healthy
 from ..proxy import Proxy
 from ..workload import occupy, vacate
 from .gateways import FORBIDDEN
 from .renewals import release_locks
+from .retries import NO_LEADER
 
 LONG_WAIT = LockOptions(LONG, wait=600)
 #: A client must log the error of a wait's retries within this many seconds.
@@ -79,6 +81,42 @@ async def waiter_logs_error(context: Context) -> None:
     await vacate(context, lease_id)
     await waiter.held()
     await waiter.release()
+
+
+@scenario("a wait that begins during an outage logs the error, and outlasts it", MOCK, languages=WITH_CALLS)
+async def wait_begins_in_outage(context: Context) -> None:
+    await asyncio.gather(_begin_wait(context, NO_LEADER, "no-leader"), _begin_wait(context, FORBIDDEN, "403 Forbidden"))
+
+
+async def _begin_wait(context: Context, failure: Response, text: str) -> None:
+    timeout = context.timeout / 4
+    client, node = await context.mock_client(always(FORBIDDEN), DRIVER_TIMEOUT=f"{timeout:g}")
+    # Before the first response of a node, the page indicates a wrong endpoint, which no wait can fix.
+    async with within(LOGGED_SECONDS_MAX, f"{client}: has not reported the wrong endpoint"):
+        (await client.lock_and_release("a", LONG_WAIT)).expect("a wrong endpoint", "refused unreachable", "403")
+    node.handler = healthy
+    (await client.inspect("a")).expect("the first contact", "sees")
+
+    node.reset(always(failure))
+    waiter = client.lock("a", options=LONG_WAIT)
+    await outlast_timeout(waiter, node, timeout, text)
+    node.handler = healthy
+    await waiter.held()
+    if failure is FORBIDDEN:
+        # The gateway may have forwarded a copy. With a new ID, the client would wait behind its own grant.
+        expect("the number of request IDs", len({request.body["request_id"] for request in node.acquires}), 1)
+
+
+async def outlast_timeout(waiter: Lock, node: MockServer, timeout: float, *texts: str) -> None:
+    """Waits until a waiter has retried for twice its timeout, and has logged a line with these texts."""
+
+    def has_outlasted() -> bool:
+        waiter.check()
+        has_logged = any(all(text in line for text in texts) for line in waiter.client.log)
+        return has_logged and node.requests[-1].at - node.requests[0].at > 2 * timeout * 1000
+
+    async with within(2 * timeout + LOGGED_SECONDS_MAX, f"{waiter}: has not retried and logged {texts}"):
+        await eventually_async("the waiter retries, and logs the error", has_outlasted)
 
 
 @scenario("an undelivered release frees its lock after the outage", on_fake=False, on_command=False)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from ..client import LockOptions
-from ..context import MOCK, Context, scenario
+from ..context import MOCK, WITH_CALLS, Context, scenario
 from ..failure import expect
-from ..mock_server import CUT, Handler, Request, Response, always, healthy, problem, scripted
+from ..mock_server import CUT, Handler, Request, Response, always, healthy, per_lock, problem, scripted
+from .retries import AT_QUOTA, HELD
 
 #: Rejections that a request gets with or without a wait, and that the cluster does not record.
 REJECTIONS = {"superseded": 412, "deadlock": 409, "not-held": 409, "queue-full": 429, "holders-full": 429}
@@ -53,6 +54,27 @@ async def unconfirmed(context: Context) -> None:
         handler = _after_lost_copy(problem("superseded", 412), always(problem("quota-exceeded", 429)))
         client, _ = await context.mock_client(handler)
         await client.lock("a", options=LockOptions(wait=wait)).refused("unknown")
+
+
+@scenario("a rejection is confirmed only by a decision on the lock", MOCK, languages=WITH_CALLS)
+async def confirmed_by_decision(context: Context) -> None:
+    client, node = await context.mock_client()
+    for confirmation, outcome, text in (
+        (problem("wait-timeout", 409), "refused held", "held by b"),
+        (problem("lease-gone", 410), "refused held", "held by b"),
+        (problem("superseded", 412), "refused held", "held by b"),
+        (problem("unauthenticated", 401), "refused unknown", "may still"),
+        (problem("forbidden", 403), "refused unknown", "may still"),
+        (AT_QUOTA, "refused unknown", "may still"),
+        (None, "held", ""),
+    ):
+        # After an unknown outcome, a client may resend that request in the background to undo it.
+        name = f"lock-{len(client.locks)}"
+        handler = _after_lost_copy(HELD, always(confirmation) if confirmation else healthy)
+        node.reset(per_lock({name: handler}))
+        (await client.lock_and_release(name)).expect(f"after {confirmation}", outcome, text)
+        first, *others = [request.body for request in node.acquires if request.lock == name]
+        expect("the retry and the confirmation", others[:2], [first, first | {"wait_ms": 1}])
 
 
 @scenario("a rejection of the only copy needs no confirmation", MOCK)
