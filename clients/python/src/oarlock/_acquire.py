@@ -4,7 +4,7 @@
       send_acquire           tries without a wait, so that a free lock needs no event stream
         wait_locally         polls while the process has no wait connection to spare
         wait_in_cluster      waits in the queue, and fails over when its event stream breaks
-          confirm_rejection  makes a rejection final while another copy is unresolved
+        confirm_rejection    makes a rejection final while another copy is unresolved
     cancel_acquire           undoes the request of a caller that has given up
 
 A late grant is one that is lost before the program receives it, after slow responses or because the
@@ -25,7 +25,6 @@ from typing import Any, TypeVar
 from . import _clock
 from ._attempt import PlainWait, Reply
 from ._call import Call
-from ._cause import Cause
 from ._errors import (
     LEASE_ENDED,
     LateGrantError,
@@ -79,13 +78,15 @@ class Acquire:
         self.places: dict[str, str] = {}
         #: If present, it is resolved when `places` is complete.
         self.queued: asyncio.Future[None] | None = None
+        #: Whether `confirm_rejection` has sent the current request with its minimal wait.
+        self.has_sent_confirmation = False
         self._listener = listener
         self._request_id = ""
 
     def request(self, wait: float) -> Request:
         """Builds the next request. It has a new request ID, unless the last one is unresolved.
 
-        A local waiter outlasts an outage. If its lock was granted but the response was lost, the
+        A waiter outlasts an outage. If its lock was granted but the response was lost, the
         next request finds that grant by its ID. With a new ID, it would wait behind its own lease.
         """
         if not self.call.may_be_applied:
@@ -96,6 +97,7 @@ class Acquire:
         """Records that nothing of the current request is left to retry or to undo."""
         self.call.record_final_response()
         self.places.clear()
+        self.has_sent_confirmation = False
 
     @property
     def is_queued(self) -> bool:
@@ -162,20 +164,29 @@ async def acquire_loop(
 
 async def send_acquire(acquire: Acquire) -> Reply:
     """Returns a grant or raises a final rejection, after waiting for as long as the call may."""
-    nodes, spec, first_rejection = acquire.nodes, acquire.spec, None
+    nodes, spec, call = acquire.nodes, acquire.spec, acquire.call
+    first_error: OarlockError | None = None
     if not acquire.expects_to_wait:
+        times_out_at = call.request_ends() - CLOCK_RESOLUTION
         try:
             return await _send_without_wait(acquire)
         except Refused as rejected:
             if not spec.wait or not is_worth_waiting(rejected):
                 raise
             # The traceback would keep the frames of the request alive for the whole wait.
-            first_rejection = rejected.with_traceback(None)
+            first_error = rejected.with_traceback(None)
+        except (Unreachable, UnknownOutcome) as failed:
+            # A wait outlasts an outage. A request fails before its timeout only if retries cannot
+            # help, as with an endpoint that is not a node, and a wait would only hide that error.
+            if not call.wait_left or _clock.monotonic() < times_out_at:
+                raise
+            first_error = failed.with_traceback(None)
+            nodes.warn_of_retry(spec.names, "timeout", failed)
 
     acquire.expects_to_wait = True
     with nodes.waits.join((nodes, spec.key)) as waiter:
         if not waiter.has_connection and (
-            reply := await wait_locally(acquire, waiter, first_rejection)
+            reply := await wait_locally(acquire, waiter, first_error)
         ):
             return reply
         return await wait_in_cluster(acquire)
@@ -194,7 +205,7 @@ async def wait_locally(
 ) -> Reply | None:
     """Polls whenever it is the waiter's turn. Returns `None` once it has a wait connection.
 
-    `error` is the rejection of an earlier request without a wait, if there was one.
+    `error` is that of an earlier request without a wait, if there was one.
     """
     call, waits, deadline = acquire.call, acquire.nodes.waits, None
     if call.wait_ends < math.inf:
@@ -214,7 +225,7 @@ async def wait_locally(
                 except (Unreachable, UnknownOutcome) as failed:
                     # Like a wait in the cluster's queue, this one outlasts an outage.
                     error = failed
-                    acquire.nodes.warn_of_retry(acquire.spec.names, "local", failed)
+                    acquire.nodes.warn_of_retry(acquire.spec.names, "timeout", failed)
                 continue
             call.check_cancelled()
             if call.wait_left <= CLOCK_RESOLUTION:
@@ -243,6 +254,11 @@ async def wait_in_cluster(acquire: Acquire) -> Reply:
     try:
         return await _follow_stream(acquire, request)
     except Refused as rejected:
+        is_timeout = isinstance(rejected, WaitTimeout)
+        if is_timeout and acquire.has_sent_confirmation and acquire.call.wait_left:
+            # This is the recorded outcome of a confirmation whose response was lost in an outage.
+            acquire.resolve()
+            return await wait_in_cluster(acquire)
         return await confirm_rejection(acquire, request, rejected)
     except UnknownOutcome:
         # The request may still be queued. The entry of a named holder may serve other jobs too.
@@ -274,7 +290,7 @@ async def _follow_stream(acquire: Acquire, request: Request) -> Reply:
             if (error := state.last_error) is not None and error is not earlier_error:
                 # One failure is an ordinary failover, and so is the end of a stream that worked.
                 is_repeated = has_failed and not attempt.has_stream
-                if is_repeated and error.cause is not Cause.WRONG_CLUSTER:
+                if is_repeated:
                     nodes.warn_of_retry(acquire.spec.names, (attempt.endpoint, error.cause), error)
                 has_failed = True
         raise state.failure()
@@ -290,6 +306,7 @@ async def confirm_rejection(acquire: Acquire, request: Request, rejected: Refuse
     """
     nodes, call = acquire.nodes, acquire.call
     if call.may_be_applied and can_be_overturned(rejected):
+        acquire.has_sent_confirmation = True
         try:
             return await nodes.send(request.with_wait(CONFIRMATION_WAIT), call, call.wait_left)
         except OarlockError as error:

@@ -134,7 +134,9 @@ class Nodes:
     def warn_of_retry(self, names: str, kind: Hashable, error: Exception) -> None:
         """Logs why a wait is retried, unless a wait has recently logged a failure of this kind."""
         now = _clock.monotonic()
-        if now - self._warned_at.get(kind, -math.inf) >= RETRY_WARNING_INTERVAL:
+        if self.cluster.foreign_response:
+            self.cluster.warn_once()
+        elif now - self._warned_at.get(kind, -math.inf) >= RETRY_WARNING_INTERVAL:
             self._warned_at[kind] = now
             warn("the wait for lock %s is interrupted, retrying: %s", names, str(error))
 
