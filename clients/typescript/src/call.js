@@ -1,10 +1,14 @@
 // One logical request, from its first attempt to the result that the program gets.
 //
-//     acquireLoop          acquire.js     late grants, new request IDs; cancelAcquire cleans up
-//       sendAcquire        waiting.js     waitLocally -> waitInCluster -> confirmRejection
-//         hedge            hedge.js       retries and failover, by the rules in retry.js
-//           Attempt        attempt.js     one node; sendAuthenticated handles a 401
+//     acquireLoop             acquire.js       late grants, new request IDs
+//       sendAcquire           waiting.js       one request ID
+//         waitLocally         waiting.js       polls while the process has no wait connection
+//         waitInCluster       waiting.js       a wait, with the retry rules of retry.js
+//         or hedge            hedge.js         a request without a wait, with the same rules
+//           Attempt           attempt.js       one node; sendAuthenticated handles a 401
 //             the shared MultiplexedConnection (multiplex.js), or a dedicated one (connection.js)
+//         confirmRejection    waiting.js       only if another copy may still be granted
+//       cancelAcquire         acquisition.js   undoes the request of a caller that has given up
 //
 // Requests other than acquires start at `Nodes.send`, which calls `hedge`.
 //
