@@ -61,24 +61,6 @@ func requestIDs(nodes ...*node) map[any]int {
 	return ids
 }
 
-func TestRequestIsHedgedWhenANodeHangs(t *testing.T) {
-	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
-		hung, good := newNode(t, func(*received) responder { return nil }), newNode(t, healthy)
-		client := newClient(t, hung.endpoint, good.endpoint)
-		client.nodes.hedgeDelay = hedgeDelay
-		lock := mustLock(t, client)
-		if err := lock.Release(ctx); err != nil || lock.Token() != 7 {
-			t.Fatal(err, lock.Token())
-		}
-		if ids := requestIDs(hung, good); len(ids) != 1 {
-			t.Fatalf("the request was made anew, and not repeated: %v", ids)
-		}
-		if len(hung.requests("DELETE", "")) > 0 {
-			t.Fatal("later calls should avoid the node")
-		}
-	})
-}
-
 func TestHedgingDelayStaysBoundedDuringLongOutage(t *testing.T) {
 	hedgeDelay := hedgeDelayFirst
 	for attempt := 1; attempt <= 10_000; attempt++ {
@@ -86,40 +68,6 @@ func TestHedgingDelayStaysBoundedDuringLongOutage(t *testing.T) {
 		if hedgeDelay < hedgeDelayFirst || hedgeDelay+backoffMax >= recoveryMax {
 			t.Fatalf("the delay is %v after %d attempts", hedgeDelay, attempt)
 		}
-	}
-}
-
-func TestSlowResponseWinsAfterHedging(t *testing.T) {
-	requests := make(chan struct{})
-	var once sync.Once
-	slow := newNode(t, func(request *received) responder {
-		<-requests
-		return healthy(request)
-	})
-	silent := newNode(t, func(request *received) responder {
-		if request.method == "POST" {
-			once.Do(func() { close(requests) })
-		}
-		return nil
-	})
-	client := newClient(t, slow.endpoint, silent.endpoint)
-	client.nodes.hedgeDelay = 50 * time.Millisecond
-	if lock := mustLock(t, client); lock.Token() != 7 {
-		t.Fatal(lock.Token())
-	}
-}
-
-func TestLostResponseIsRetriedWithTheSameRequestID(t *testing.T) {
-	var count int32
-	node := newNode(t, func(request *received) responder {
-		if atomic.AddInt32(&count, 1) <= 2 {
-			return cut
-		}
-		return healthy(request)
-	})
-	mustLock(t, newClient(t, refusing(t), node.endpoint))
-	if ids := requestIDs(node); len(ids) != 1 || len(node.requests("POST", "/locks/")) != 3 {
-		t.Fatalf("three requests under one id, and not %v", ids)
 	}
 }
 
@@ -169,30 +117,6 @@ func TestNoAttemptStartsAfterTheCallHasEnded(t *testing.T) {
 	}
 }
 
-// A delayed copy of a rejected request could otherwise be applied later.
-func TestHedgedRejectionIsMadeFinal(t *testing.T) {
-	for _, granted := range []bool{true, false} {
-		broken := newNode(t, func(*received) responder { return cut })
-		good := newNode(t, func(request *received) responder {
-			if request.method == "POST" && request.body["wait_ms"] == nil || !granted {
-				return rejects(heldByB)
-			}
-			return healthy(request)
-		})
-		lock, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
-		if granted && (err != nil || lock.Token() != 7) {
-			t.Fatalf("the grant of the second request counts: %v", err)
-		}
-		if !granted {
-			wants(t, err, ErrHeld, "held by b")
-		}
-		requests := good.requests("POST", "/locks/")
-		if ids := requestIDs(broken, good); len(ids) != 1 || len(requests) != 2 || requests[1].body["wait_ms"] != 1.0 {
-			t.Fatalf("the same request with the shortest wait comes second: %v", requests)
-		}
-	}
-}
-
 // A slow node responds to its copy with the lease that the confirmation has returned to the caller.
 func TestLateCopyOfAConfirmedGrantIsNotReleased(t *testing.T) {
 	arrived, returned, ended := make(chan struct{}), make(chan struct{}), make(chan struct{})
@@ -227,65 +151,7 @@ func TestLateCopyOfAConfirmedGrantIsNotReleased(t *testing.T) {
 	}
 }
 
-func Test429AfterAnAmbiguousAttemptIsAnUnknownOutcome(t *testing.T) {
-	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
-		for _, failure := range []responder{nil, cut} {
-			rejection := rejects(problem("no", 429))
-			bad, good := newNode(t, func(*received) responder { return failure }), newNode(t, func(*received) responder { return rejection })
-			newHasty := func() *Client {
-				client := newClient(t, bad.endpoint, good.endpoint)
-				client.nodes.hedgeDelay = hedgeDelay
-				return client
-			}
-			_, err := newHasty().Lock(ctx, "a")
-			wants(t, err, ErrUnknown, "applied (no)")
-			_, err = newHasty().Inspect(ctx, "a")
-			if !errors.As(err, new(*Refused)) {
-				t.Fatal(err)
-			}
-		}
-	})
-}
-
-func TestRejectedCredentialOrQuotaConfirmsNoRejection(t *testing.T) {
-	for kind, status := range map[string]int{"unauthenticated": 401, "forbidden": 403, "quota-exceeded": 429} {
-		t.Run(kind, func(t *testing.T) {
-			broken := newNode(t, func(*received) responder { return cut })
-			good := newNode(t, func(request *received) responder {
-				if request.body["wait_ms"] == nil {
-					return rejects(heldByB)
-				}
-				return rejects(problem(kind, status))
-			})
-			_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
-			wants(t, err, ErrUnknown, "may still grant this request")
-		})
-	}
-}
-
-func TestDecisionOnTheLockConfirmsARejection(t *testing.T) {
-	for kind, status := range map[string]int{"wait-timeout": 409, "lease-gone": 410, "superseded": 412} {
-		t.Run(kind, func(t *testing.T) {
-			broken := newNode(t, func(*received) responder { return cut })
-			good := newNode(t, func(request *received) responder {
-				if request.body["wait_ms"] == nil {
-					return rejects(heldByB)
-				}
-				return rejects(problem(kind, status))
-			})
-			_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
-			wants(t, err, ErrHeld, "")
-		})
-	}
-}
-
-func TestRejectionWithOutcomeUnknownIsAnUnknownOutcome(t *testing.T) {
-	unsure := problem("unauthenticated", 401).with(fields{"outcome": "unknown"})
-	_, err := newClient(t, newNode(t, func(*received) responder { return rejects(unsure) }).endpoint).Lock(ctx, "a")
-	wants(t, err, ErrUnknown, "unauthenticated")
-}
-
-func TestUnhedgedRejectionIsFinal(t *testing.T) {
+func TestRejectionExposesTheProblemFields(t *testing.T) {
 	node := newNode(t, func(*received) responder { return rejects(heldByB) })
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a")
 	wants(t, err, ErrHeld, "held by b; pass Wait")
@@ -304,38 +170,6 @@ func TestUnhedgedRejectionIsFinal(t *testing.T) {
 	}
 }
 
-func TestTimeoutErrorDistinguishesUnreachableFromUnknown(t *testing.T) {
-	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
-		hung := newNode(t, func(*received) responder { return nil }).endpoint
-		leaderless := newNode(t, func(*received) responder { return rejects(problem("no-leader", 503)) }).endpoint
-		for endpoint, kind := range map[string]error{refusing(t): ErrUnreachable, hung: ErrUnknown, leaderless: ErrUnreachable} {
-			client := newClient(t, endpoint)
-			client.timeout = timeout
-			_, err := client.Lock(ctx, "a")
-			wants(t, err, kind, "")
-			_, err = client.Inspect(ctx, "a")
-			wants(t, err, ErrUnreachable, "")
-		}
-	})
-}
-
-func TestNonIdempotentRequestIsSentOnce(t *testing.T) {
-	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
-		broken, other := newNode(t, func(*received) responder { return cut }), newNode(t, healthy)
-		client := newClient(t, broken.endpoint, other.endpoint)
-		_, err := client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
-		wants(t, err, ErrUnknown, "")
-		hung := newNode(t, func(*received) responder { return nil })
-		client = newClient(t, hung.endpoint, other.endpoint)
-		client.nodes.hedgeDelay, client.timeout = 10*time.Millisecond, timeout
-		_, err = client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
-		wants(t, err, ErrUnknown, "")
-		if count := len(other.requests("", "")); len(broken.requests("DELETE", "")) != 1 || len(other.requests("DELETE", "")) != 0 {
-			t.Fatal("it was repeated", count)
-		}
-	})
-}
-
 func TestForeignServerIsReportedImmediately(t *testing.T) {
 	page := sends(200, "text/html", "<html>Please log in</html>")
 	portal := newNode(t, func(*received) responder { return page })
@@ -343,32 +177,6 @@ func TestForeignServerIsReportedImmediately(t *testing.T) {
 	wants(t, err, ErrUnreachable, "not from an oarlock node")
 	// One healthy node is enough.
 	mustLock(t, newClient(t, portal.endpoint, newNode(t, healthy).endpoint))
-}
-
-func TestBadGatewayIsRetried(t *testing.T) {
-	var count int32
-	node := newNode(t, func(request *received) responder {
-		if atomic.AddInt32(&count, 1) <= 2 {
-			return sends(502, "text/html", "<html>Bad Gateway</html>")
-		}
-		return healthy(request)
-	})
-	mustLock(t, newClient(t, node.endpoint))
-}
-
-func TestProxyErrorIsAnUnknownOutcome(t *testing.T) {
-	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
-		handlers := []responder{rejects(problem("internal", 500).with(fields{"outcome": "unknown"}))}
-		for _, status := range []int{500, 501, 502, 504, 520} {
-			handlers = append(handlers, sends(status, "text/html", "<html>"))
-		}
-		for _, handler := range handlers {
-			client := newClient(t, newNode(t, func(*received) responder { return handler }).endpoint)
-			client.timeout = timeout
-			_, err := client.Lock(ctx, "a")
-			wants(t, err, ErrUnknown, "")
-		}
-	})
 }
 
 func TestForeignServerDoesNotResolveAnAmbiguousAttempt(t *testing.T) {
@@ -416,53 +224,6 @@ func TestClosedIdleConnectionCausesNoError(t *testing.T) {
 	if ids := requestIDs(node); len(ids) != 5 {
 		t.Fatalf("five locks have five ids, and not %v", ids)
 	}
-}
-
-// losesPooledConnection returns a client with an idle connection to a node. The node reads the next
-// request and closes the connection. It responds to all further requests with later.
-func losesPooledConnection(t testing.TB, later responder) *Client {
-	t.Helper()
-	node := newNode(t, healthy)
-	client := newClient(t, node.endpoint)
-	if _, err := client.Inspect(ctx, "a"); err != nil {
-		t.Fatal(err)
-	}
-	var count atomic.Int32
-	node.set(func(*received) responder {
-		if count.Add(1) == 1 {
-			return cut
-		}
-		return later
-	})
-	return client
-}
-
-func TestBrokenPooledConnectionIsAnUnknownOutcome(t *testing.T) {
-	for name, options := range map[string][]LockOption{"lock": nil, "wait": {Wait(time.Millisecond)}} {
-		t.Run(name, func(t *testing.T) {
-			withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-				client := losesPooledConnection(t, rejects(problem("quota-exceeded", 429)))
-				client.timeout = timeout
-				_, err := client.Lock(ctx, "a", options...)
-				wants(t, err, ErrUnknown, "quota-exceeded")
-			})
-		})
-	}
-}
-
-func TestUnknownOutcomeOfABrokenConnectionLastsUntilTheDeadline(t *testing.T) {
-	withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-		client := losesPooledConnection(t, rejects(problem("no-leader", 503)))
-		client.timeout = timeout
-		_, err := client.Lock(ctx, "a")
-		wants(t, err, ErrUnknown, "")
-	})
-}
-
-func TestFinalResponseResolvesTheOutcomeOfABrokenConnection(t *testing.T) {
-	mustLock(t, losesPooledConnection(t, sends(200, "application/json", grant(30_000))))
-	_, err := losesPooledConnection(t, rejects(heldByB)).Lock(ctx, "a")
-	wants(t, err, ErrHeld, "held by b")
 }
 
 func TestTokenIsNotSentInPlaintextToARemoteHost(t *testing.T) {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -126,23 +125,6 @@ func TestForeignRejectionIsNotACopyOfTheRequest(t *testing.T) {
 	}
 }
 
-func TestForeignResponseOtherThan421IsAnUnknownOutcome(t *testing.T) {
-	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
-		node := newNode(t, func(request *received) responder {
-			// A proxy drops the header.
-			withoutID := *request
-			withoutID.header = http.Header{"Accept": request.header["Accept"]}
-			return inCluster(otherID, healthy)(&withoutID)
-		})
-		client, _ := New(Options{Endpoints: []string{node.endpoint}, ErrorLog: quiet, Timeout: timeout})
-		defer client.Close()
-
-		_, err := boundToOwn(client).Lock(ctx, "a")
-
-		wantsForeignError(t, err, ErrUnknown)
-	})
-}
-
 func TestEveryKindOfCallNamesBothClustersAtItsTimeout(t *testing.T) {
 	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
 		foreign := newNode(t, inCluster(otherID, healthyWithStatus)).endpoint
@@ -192,65 +174,6 @@ func TestCallThatNeverLeavesTheQueueNamesBothClusters(t *testing.T) {
 	_, err := client.Inspect(ctx, "a")
 
 	wantsForeignError(t, err, ErrUnreachable)
-}
-
-func TestResponseOfTheOwnClusterWithdrawsTheAdvice(t *testing.T) {
-	withEscalation(t, shortTimeouts, func(t testing.TB, timeout time.Duration) {
-		node := newNode(t, nil)
-		node.set(func(request *received) responder {
-			node.set(inCluster(ownID, func(*received) responder { return rejects(problem("no-leader", 503)) }))
-			return inCluster(otherID, healthy)(request)
-		})
-		client := boundToOwn(newClient(t, node.endpoint))
-		client.timeout = timeout
-
-		_, err := client.Inspect(ctx, "a")
-
-		wants(t, err, ErrUnreachable, "no-leader")
-		if strings.Contains(err.Error(), restartAdvice) {
-			t.Fatal(err)
-		}
-	})
-}
-
-// logLines receives the lines of a log.
-type logLines chan string
-
-func (l logLines) Write(line []byte) (int, error) {
-	l <- string(line)
-	return len(line), nil
-}
-
-func TestWaitWarnsOfAnotherClusterAndContinues(t *testing.T) {
-	node := newNode(t, inCluster(otherID, healthy))
-	client, lines := boundToOwn(newClient(t, node.endpoint)), make(logLines, linesMax)
-	client.log = log.New(lines, "", 0)
-	result := make(chan error, 1)
-	go func() { result <- client.Do(ctx, "a", func(*Lock) error { return nil }, Wait(Forever)) }()
-	eventually(t, "the wait is retried", func() bool { return len(lines) > 0 && len(node.requests("POST", "")) > 2 })
-
-	node.set(inCluster(ownID, healthy))
-
-	if err := <-result; err != nil {
-		t.Fatal(err)
-	}
-	if line := <-lines; !strings.Contains(line, foreignReason+"; "+restartAdvice) || len(lines) > 0 {
-		t.Fatal(line, len(lines))
-	}
-}
-
-func TestLostLockNamesBothClusters(t *testing.T) {
-	withEscalation(t, []float64{1, 4, 15}, func(t testing.TB, ttl time.Duration) {
-		node := newNode(t, inCluster(ownID, healthy))
-		client := newClient(t, node.endpoint, refusing(t))
-		lock := mustLock(t, client, TTL(ttl))
-
-		node.set(inCluster(otherID, healthy))
-
-		eventually(t, "the lock is lost", func() bool { return lock.Err() != nil })
-		wants(t, lock.Err(), ErrLost, foreignReason)
-		wants(t, lock.Err(), ErrLost, restartAdvice)
-	})
 }
 
 func TestClusterVariableAppliesOnlyToEndpointsOfTheEnvironment(t *testing.T) {

@@ -2,17 +2,13 @@ package oarlock
 
 import (
 	"strings"
-	"sync"
 	"testing"
 )
 
-// The cases in this file need a race or the client's internals. The conformance suite has the others.
+// The cases in this file need the client's internals. The conformance suite has the others.
 
-// newJWT and newerJWT have another signing key than oldJWT.
-var oldJWT, newJWT, newerJWT = testJWT(0), ofNewKey(testJWT(1)), ofNewKey(testJWT(2))
-
-// thirdJWT has a third signing key.
-var thirdJWT = strings.Replace(newJWT, ".", "AA.", 1)
+// newJWT has another signing key than oldJWT.
+var oldJWT, newJWT = testJWT(0), ofNewKey(testJWT(1))
 
 func ofNewKey(token string) string {
 	return "eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ" + token[strings.Index(token, "."):]
@@ -87,31 +83,6 @@ func (r *keyRotation) expect(tokens ...string) {
 	}
 }
 
-// slowRequest sends a request whose first attempt gets response after meanwhile has run. The request
-// must succeed. The node accepts only oldJWT for other attempts, unless meanwhile changes that.
-func (r *keyRotation) slowRequest(response responder, meanwhile func()) {
-	r.t.Helper()
-	arrived, resume, result := make(chan struct{}), make(chan struct{}), make(chan error, 1)
-	r.set(func(*received) responder {
-		r.set(accepts(oldJWT, healthy))
-		close(arrived)
-		<-resume
-		return response
-	})
-	go func() {
-		_, err := r.client.Inspect(ctx, "slow")
-		result <- err
-	}()
-	func() {
-		defer close(resume)
-		<-arrived
-		meanwhile()
-	}()
-	if err := <-result; err != nil {
-		r.t.Fatal(err)
-	}
-}
-
 func TestJWTFallbackReturnsToLatestJWT(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
@@ -130,74 +101,4 @@ func TestJWTFallbackSkipsUnusedJWT(t *testing.T) {
 	r.rotate(testJWT(1))
 	r.rotate(newJWT)
 	r.expect(newJWT, oldJWT)
-}
-
-func TestJWTFallbackRecordsJWTOfSlowSuccess(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.slowRequest(sends(200, "application/json", grant(1000)), func() {
-		r.rotate(thirdJWT)
-		r.expect(thirdJWT, oldJWT)
-	})
-	r.set(accepts(newJWT, healthy))
-	r.expect(newJWT)
-}
-
-func TestJWTFallbackKeepsLaterJWTAfterSlowSuccess(t *testing.T) {
-	r := newKeyRotation(t)
-	r.slowRequest(sends(200, "application/json", grant(1000)), func() {
-		r.set(accepts(newJWT, healthy))
-		r.rotate(newJWT)
-		r.expect(newJWT)
-	})
-	r.rotate(thirdJWT)
-	r.expect(thirdJWT, newJWT)
-}
-
-func TestJWTFallbackRetriesSlow401AfterRefresh(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.slowRequest(rejects(problem(typeUnauthenticated, 401)), func() {
-		r.expect(newJWT, oldJWT)
-		r.rotate(newerJWT)
-	})
-	if found := tokensOf(r.requests("GET", "/slow")); found != newJWT+" "+newerJWT+" "+oldJWT {
-		t.Fatal(found)
-	}
-}
-
-func TestJWTFallbackRetriesSlow401OnceItsJWTIsAccepted(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.slowRequest(rejects(problem(typeUnauthenticated, 401)), func() {
-		r.set(accepts(newJWT, healthy))
-		r.expect(newJWT)
-	})
-}
-
-func TestJWTFallbackRetriesConcurrentRequests(t *testing.T) {
-	const count = 3
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	var together sync.WaitGroup
-	together.Add(count)
-	r.set(func(request *received) responder {
-		if tokenOf(request) == newJWT {
-			together.Done()
-			together.Wait()
-		}
-		return accepts(oldJWT, healthy)(request)
-	})
-	results := make(chan error, count)
-	for i := 0; i < count; i++ {
-		go func() {
-			_, err := r.client.Inspect(ctx, "a")
-			results <- err
-		}()
-	}
-	for i := 0; i < count; i++ {
-		if err := <-results; err != nil {
-			t.Fatal(err)
-		}
-	}
 }

@@ -2,10 +2,7 @@ package oarlock
 
 import (
 	"context"
-	"errors"
-	"log"
 	"net/http"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -68,137 +65,6 @@ func TestWaitFailsOverWithTheSameRequestID(t *testing.T) {
 			t.Fatalf("the place belongs to one id, and not %v", ids)
 		}
 	})
-}
-
-func TestFailingWaitLogsTheLastErrorAndContinues(t *testing.T) {
-	node := newNode(t, healthy)
-	client, lines := newClient(t, node.endpoint), make(logLines, linesMax)
-	client.log = log.New(lines, "", 0)
-	mustLock(t, client, TTL(time.Hour))
-	node.set(func(*received) responder { return sends(403, "text/html", "Forbidden") })
-	result := make(chan error, 1)
-	go func() { result <- client.Do(ctx, "a", nothing, Wait(Forever)) }()
-
-	eventually(t, "a warning is logged", func() bool { return len(lines) > 0 })
-	node.set(healthy)
-
-	if line, err := <-lines, <-result; err != nil || !strings.Contains(line, `403 "Forbidden"`) {
-		t.Fatal(line, err)
-	}
-}
-
-func TestRejectedStreamFallsBackToAPlainRequest(t *testing.T) {
-	node := newNode(t, func(request *received) responder {
-		if request.isStream() {
-			return rejects(problem("quota-exceeded", 429))
-		}
-		return healthy(request)
-	})
-	mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
-	if ids := requestIDs(node); len(ids) != 1 {
-		t.Fatalf("the same request is sent again, and not %v", ids)
-	}
-}
-
-var byProxy = sends(503, "text/plain", "no streams")
-
-// rejectsStream starts a node that rejects the first stream, and sends later to all further waits.
-func rejectsStream(t testing.TB, rejection, later responder) *node {
-	var count atomic.Int32
-	return newNode(t, func(request *received) responder {
-		if request.body["wait_ms"] == nil {
-			return healthy(request)
-		}
-		if count.Add(1) == 1 {
-			return rejection
-		}
-		return later
-	})
-}
-
-func TestAmbiguousStreamRejectionIsAnUnknownOutcome(t *testing.T) {
-	unknown := fields{"outcome": "unknown"}
-	for name, test := range map[string]struct {
-		rejection responder
-		isOpen    bool
-	}{
-		"503":      {rejects(problem("timeout", 503).with(unknown)), true},
-		"429":      {rejects(problem("quota-exceeded", 429).with(unknown)), true},
-		"proxy":    {byProxy, true},
-		"not done": {rejects(problem("no-leader", 503)), false},
-	} {
-		withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-			client := newClient(t, rejectsStream(t, test.rejection, rejects(problem("quota-exceeded", 429))).endpoint)
-			client.timeout = timeout
-			_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
-			if err == nil || errors.Is(err, ErrUnknown) != test.isOpen {
-				t.Fatalf("%s: %v", name, err)
-			}
-		})
-	}
-}
-
-func TestUnknownOutcomeOfARejectedStreamLastsUntilTheDeadline(t *testing.T) {
-	withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-		client := newClient(t, rejectsStream(t, byProxy, rejects(problem("no-leader", 503))).endpoint)
-		client.timeout = timeout
-		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
-		wants(t, err, ErrUnknown, "")
-	})
-}
-
-func TestFinalResponseResolvesTheOutcomeOfARejectedStream(t *testing.T) {
-	node := rejectsStream(t, byProxy, sends(200, "application/json", grant(30_000)))
-	mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
-	if node.requests("POST", "/locks/")[1].isStream() {
-		t.Fatal("the second request asks for no stream")
-	}
-	node = rejectsStream(t, byProxy, rejects(problem(typeWaitTimeout, 409)))
-	_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
-	wants(t, err, ErrWaitTimeout, "")
-}
-
-func TestDroppedWaiterRequeuesWithANewRequestID(t *testing.T) {
-	var count int32
-	node := newQueue(t, func(*node) responder {
-		if atomic.AddInt32(&count, 1) == 1 {
-			return streams("refused", problem(typeLeaseGone, 410).with(fields{"how": "abandoned"}))
-		}
-		return streams("granted", grant(30_000))
-	})
-	mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
-	if ids := requestIDs(node); len(ids) != 2 {
-		t.Fatalf("a new place needs a new id: %v", ids)
-	}
-}
-
-func TestReleasedWaiterDoesNotRequeue(t *testing.T) {
-	gone := problem(typeLeaseGone, 410).with(fields{"how": "released"})
-	node := newQueue(t, func(*node) responder { return streams("refused", gone) })
-	_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
-	var rejection *Refused
-	if !errors.As(err, &rejection) || rejection.Type != typeLeaseGone || errors.Is(err, ErrHeld) {
-		t.Fatal(err)
-	}
-	if ids := requestIDs(node); len(ids) != 1 {
-		t.Fatalf("it stood in the queue again: %v", ids)
-	}
-}
-
-func TestWaitOfYearsIsOneRequest(t *testing.T) {
-	node := newNode(t, healthy)
-	mustLock(t, newClient(t, node.endpoint), Wait(Forever))
-	if sent := node.requests("POST", "/locks/"); len(sent) != 1 || sent[0].body["wait_ms"] != 3660*86_400_000.0 {
-		t.Fatalf("sent %v", sent)
-	}
-}
-
-func TestLateGrantIsRenewedBeforeUse(t *testing.T) {
-	node := newQueue(t, func(*node) responder { return streams("granted", grant(1)) })
-	lock := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
-	if len(node.requests("POST", "renew")) == 0 || lock.Err() != nil {
-		t.Fatal(lock.Err())
-	}
 }
 
 func TestWaitTimeoutIsReportedWithoutARelease(t *testing.T) {

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 import os
 import socket
 import sys
-import threading
 import traceback
 import unittest
 import uuid
@@ -22,24 +20,19 @@ from mock_node import (
     Node,
     ReceivedRequest,
     Reply,
-    events,
     eventually,
-    lease,
     problem,
     refusing,
     with_escalation,
 )
-from test_faults import HELD, WithNodes, healthy
+from test_faults import WithNodes, healthy
 from test_host_program import run
 
 from oarlock import (
     AsyncClient,
     Client,
-    LockHeld,
-    LockLost,
     Refused,
     SettingsError,
-    UnknownOutcome,
     Unreachable,
 )
 from oarlock._cause import AttemptError
@@ -125,38 +118,6 @@ class Setting(unittest.TestCase):
 
 
 class Rejections(WithClusters):
-    def test_first_response_wins_among_concurrent_first_requests(self) -> None:
-        may_respond = threading.Event()
-        self.addCleanup(may_respond.set)
-
-        def balancer(request: ReceivedRequest) -> Reply:
-            if request is not node.received[0]:
-                return member(OWN, lambda it: HELD if it.body else healthy(it))(request)
-            may_respond.wait(TEST_TIMEOUT)
-            return member(OTHER)(request)
-
-        self.set(HEDGE_DELAY=TEST_TIMEOUT, ATTEMPT_SECONDS_MAX=TEST_TIMEOUT)
-        node = self.node(balancer)
-        client = Client(node.endpoint, timeout=TEST_TIMEOUT)
-        with ThreadPoolExecutor() as threads:
-            acquiring = threads.submit(client.lock("a").acquire)
-            eventually("the first request", lambda: node.received)
-            client.inspect("a")
-            may_respond.set()
-            self.assertRaises(LockHeld, acquiring.result)
-        self.assertEqual(sent_ids(node), [None, None, OWN, OWN], "the rejection is confirmed")
-
-    @with_escalation(*TIMEOUTS)
-    def test_only_wrong_cluster_shows_that_a_write_was_not_applied(self, timeout: float) -> None:
-        def without_header(request: ReceivedRequest) -> Reply:
-            return member(OTHER)(replace(request, headers={}))
-
-        for handler, error in ((member(OTHER), Unreachable), (without_header, UnknownOutcome)):
-            node = self.node(member(OWN))
-            client = self.connected(node, timeout=timeout)
-            node.handler = handler
-            self.assertRaisesRegex(error, EXPLAINED, client.lock("a").acquire)
-
     def test_other_listener_is_no_other_cluster(self) -> None:
         node = self.node(member(OWN, lambda _: problem("other-listener", 421)))
         self.assertRaisesRegex(Refused, "other-listener", Client(node.endpoint).inspect, "a")
@@ -169,15 +130,6 @@ class Rejections(WithClusters):
         with mock.patch.object(CredentialReloader, "has_changed") as has_changed:
             client.inspect("a")
         has_changed.assert_not_called()
-
-    @with_escalation(1, 4, 16)
-    def test_lost_lock_names_both_clusters(self, ttl: float) -> None:
-        node = self.node(member(OWN))
-        lock = self.connected(node, refusing(self)).lock("a", ttl=ttl).acquire()
-        node.handler = member(OTHER)
-        self.assertTrue(lock.lost.wait(TEST_TIMEOUT))
-        reason = f"no renewal succeeded.*{REJECTED}.*; {ADVICE}"
-        self.assertRaisesRegex(LockLost, reason, lock.raise_if_lost)
 
     @unittest.skipUnless(hasattr(os, "fork"), "this system cannot fork")
     def test_forked_child_inherits_the_id(self) -> None:
@@ -260,27 +212,6 @@ class Replacement(WithClusters):
             self.assertRaisesRegex(Unreachable, EXPLAINED, client.inspect, "queued")
             node.handler = member(OWN)
         self.assertEqual(node.requests("GET", "queued"), [])
-
-    @with_escalation(*TIMEOUTS)
-    def test_response_of_the_own_cluster_withdraws_the_advice(self, timeout: float) -> None:
-        client, node = self.replaced(timeout=timeout)
-        handlers, leaderless = (
-            iter([node.handler]),
-            member(OWN, lambda _: problem("no-leader", 503)),
-        )
-        node.handler = lambda request: next(handlers, leaderless)(request)
-        with self.assertRaisesRegex(Unreachable, "no-leader") as caught:
-            client.inspect("a")
-        self.assertNotIn(ADVICE, str(caught.exception))
-
-    def test_wait_warns_of_another_cluster_and_continues(self) -> None:
-        client, node = self.replaced()
-        granting = member(OWN, lambda _: events(("granted", lease())))
-        handlers = iter([node.handler] * 3)
-        node.handler = lambda request: next(handlers, granting)(request)
-        with mock.patch("oarlock._cluster_id.warn") as warn:
-            client.holder("b").acquire("a", 60, wait=math.inf)
-        warn.assert_called_once_with("%s", f"{node.endpoint}: {REJECTED}; {ADVICE}")
 
 
 @unittest.skipUnless(sys.platform == "linux", "this system has one loopback address")

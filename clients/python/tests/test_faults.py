@@ -41,7 +41,6 @@ from oarlock import (
     SettingsError,
     UnknownOutcome,
     Unreachable,
-    WaitTimeout,
     _attempt,
     _clock,
     _hedge,
@@ -54,7 +53,6 @@ from oarlock._http import Connection
 
 PLACE = {"lock": "a", "lease_id": "2e" * 16, "position": 1}
 HELD = problem("lock-held", 409, lock="a", holders=[{"owner": "b"}], why={"text": "held by b"})
-BY_PROXY = Reply(503, "no streams", "text/plain")
 
 
 def healthy(request: ReceivedRequest) -> Reply:
@@ -105,127 +103,11 @@ class WithNodes(unittest.TestCase):
 class Calls(WithNodes):
     """Retries, hedging and error reporting for single requests."""
 
-    @with_escalation(0.2, 1, 5)
-    def test_request_is_hedged_when_a_node_hangs(self, hedge_delay: float) -> None:
-        self.set(HEDGE_DELAY=hedge_delay)
-        hung, good = self.node(lambda _: HANG), self.node()
-        client = Client([hung.endpoint, good.endpoint], timeout=20)
-        with client.lock("a") as lock:
-            self.assertEqual(lock.token, 7)
-        first, second = hung.received[0].body["request_id"], good.received[0].body["request_id"]
-        self.assertEqual(first, second, "the retry has the same request id")
-        self.assertEqual(len(hung.requests("DELETE", "")), 0, "later calls avoid the node")
-
     def test_hedging_delay_stays_bounded_during_long_outage(self) -> None:
         hedge_delay = _hedge.HEDGE_DELAY
         for _ in range(10_000):
             hedge_delay = _hedge.longer(hedge_delay)
         self.assertLess(hedge_delay + _hedge.BACKOFF_MAX, 10)
-
-    def test_slow_response_wins_after_hedging(self) -> None:
-        self.set(HEDGE_DELAY=0.05)
-        received, is_first = threading.Event(), iter([True])
-
-        def slow(request: ReceivedRequest) -> Reply:
-            if not next(is_first, False):
-                return HANG
-            self.assertTrue(received.wait(20))
-            return healthy(request)
-
-        def silent(_: ReceivedRequest) -> Reply:
-            received.set()
-            return HANG
-
-        client = Client([self.node(slow).endpoint, self.node(silent).endpoint], timeout=20)
-        self.assertEqual(client.lock("a").acquire().token, 7)
-
-    @with_escalation(0.2, 1, 5)
-    def test_hedged_rejection_is_made_final(self, hedge_delay: float) -> None:
-        self.set(HEDGE_DELAY=hedge_delay)
-        for failure in (HANG, CUT):
-            replies = iter([HELD, problem("wait-timeout", 409, lock="a")])
-            bad = self.node(lambda _, failure=failure: failure)
-            good = self.node(lambda _, replies=replies: next(replies))
-            with self.assertRaises(LockHeld) as rejected:
-                Client([bad.endpoint, good.endpoint]).lock("a").acquire()
-            self.assertEqual(rejected.exception.owners, ["b"], "the first refusal says more")
-            first, last = good.received
-            self.assertEqual(last.body, {**first.body, "wait_ms": 1})
-
-    def test_grant_to_a_hedged_copy_overrides_the_rejection(self) -> None:
-        replies = iter([HELD])
-        broken = self.node(lambda _: CUT)
-        good = self.node(lambda request: next(replies, None) or healthy(request))
-        lock = Client([broken.endpoint, good.endpoint]).lock("a").acquire()
-        self.assertEqual(lock.token, 7)
-
-    @with_escalation(0.5, 2, 10)
-    def test_unconfirmed_hedged_rejection_is_an_unknown_outcome(self, timeout: float) -> None:
-        replies = iter([HELD])
-        broken = self.node(lambda _: CUT)
-        good = self.node(lambda _: next(replies, CUT))
-        with self.assertRaisesRegex(UnknownOutcome, "may still grant this request"):
-            Client([broken.endpoint, good.endpoint], timeout=timeout).lock("a").acquire()
-
-    @with_escalation(0.5, 2, 8)
-    def test_429_after_an_ambiguous_attempt_is_an_unknown_outcome(self, hedge_delay: float) -> None:
-        self.set(HEDGE_DELAY=hedge_delay)
-        for failure in (HANG, CUT):
-            bad = self.node(lambda _, failure=failure: failure)
-            good = self.node(lambda _: problem("no", 429))
-            client = Client([bad.endpoint, good.endpoint])
-            with self.assertRaisesRegex(UnknownOutcome, r"\(no"):
-                client.lock("a").acquire()
-            # A read has no side effect, so its outcome is never unknown.
-            with self.assertRaises(Refused):
-                client.inspect("a")
-
-    def test_rejected_credential_or_quota_confirms_no_rejection(self) -> None:
-        for kind, status in [("unauthenticated", 401), ("forbidden", 403), ("quota-exceeded", 429)]:
-            replies = iter([HELD, problem(kind, status)])
-            broken = self.node(lambda _: CUT)
-            good = self.node(lambda _, replies=replies: next(replies))
-            with self.assertRaisesRegex(UnknownOutcome, "may still grant this request"):
-                Client([broken.endpoint, good.endpoint]).lock("a").acquire()
-
-    def test_decision_on_the_lock_confirms_a_rejection(self) -> None:
-        for kind, status in [("wait-timeout", 409), ("lease-gone", 410), ("superseded", 412)]:
-            replies = iter([HELD, problem(kind, status)])
-            broken = self.node(lambda _: CUT)
-            good = self.node(lambda _, replies=replies: next(replies))
-            with self.assertRaises(LockHeld):
-                Client([broken.endpoint, good.endpoint]).lock("a").acquire()
-
-    def test_rejection_with_outcome_unknown_is_an_unknown_outcome(self) -> None:
-        node = self.node(lambda _: problem("unauthenticated", 401, "unknown"))
-        with self.assertRaisesRegex(UnknownOutcome, "unauthenticated"):
-            Client(node.endpoint).lock("a").acquire()
-
-    def test_unhedged_rejection_is_final(self) -> None:
-        node = self.node(lambda _: HELD)
-        with self.assertRaises(LockHeld):
-            Client([refusing(self), node.endpoint]).lock("a").acquire()
-        self.assertEqual(len(node.received), 1)
-
-    def test_lost_response_is_retried_with_the_same_request_id(self) -> None:
-        replies = iter([CUT, CUT])
-        node = self.node(lambda request: next(replies, None) or healthy(request))
-        Client([refusing(self), node.endpoint]).lock("a").acquire()
-        ids = {request.body["request_id"] for request in node.requests("POST", "/locks/")}
-        self.assertEqual((len(node.requests("POST", "/locks/")), len(ids)), (3, 1))
-
-    @with_escalation(0.3, 2, 10)
-    def test_timeout_error_distinguishes_unreachable_from_unknown(self, timeout: float) -> None:
-        with self.assertRaises(Unreachable):
-            Client(refusing(self), timeout=timeout).lock("a").acquire()
-        hung = self.node(lambda _: HANG).endpoint
-        with self.assertRaises(UnknownOutcome):
-            Client(hung, timeout=timeout).lock("a").acquire()
-        with self.assertRaises(Unreachable):
-            Client(hung, timeout=timeout).inspect("a")
-        leaderless = self.node(lambda _: problem("no-leader", 503)).endpoint
-        with self.assertRaises(Unreachable):
-            Client(leaderless, timeout=timeout).lock("a").acquire()
 
     @with_escalation(1, 4, 15)
     def test_write_is_not_retried_just_before_the_deadline(self, timeout: float) -> None:
@@ -250,19 +132,6 @@ class Calls(WithNodes):
         self.set(LAST_ATTEMPT_SECONDS=600)
         client = Client([refusing(self), self.node().endpoint], timeout=60)
         self.assertEqual(client.lock("a").acquire().token, 7)
-
-    @with_escalation(0.5, 2, 10)
-    def test_non_idempotent_request_is_sent_once(self, timeout: float) -> None:
-        cut, other = self.node(lambda _: CUT), self.node()
-        with self.assertRaises(UnknownOutcome):
-            Client([cut.endpoint, other.endpoint]).force_release("a", reason="test", all=True)
-        self.assertEqual((len(cut.received), len(other.received)), (1, 0))
-        self.set(HEDGE_DELAY=0.05)
-        hung = self.node(lambda _: HANG)
-        client = Client([hung.endpoint, other.endpoint], timeout=timeout)
-        with self.assertRaises(UnknownOutcome):
-            client.force_release("a", reason="test", all=True)
-        self.assertEqual((len(hung.received), len(other.received)), (1, 0))
 
     def test_foreign_server_is_reported_immediately(self) -> None:
         page = Reply(200, "<html>Please log in</html>", "text/html")
@@ -322,21 +191,6 @@ class Calls(WithNodes):
         client = Client([slow.endpoint, strict.endpoint], timeout=20)
         with mock.patch.object(_attempt, "certificate_advice", return_value="it was revoked"):
             self.assertEqual(client.lock("a").acquire().token, 7)
-
-    def test_bad_gateway_is_retried(self) -> None:
-        replies = iter([Reply(502, "<html>Bad Gateway</html>", "text/html")] * 2)
-        node = self.node(lambda request: next(replies, None) or healthy(request))
-        Client(node.endpoint).lock("a").acquire()
-
-    @with_escalation(0.3, 2, 10)
-    def test_proxy_error_is_an_unknown_outcome(self, timeout: float) -> None:
-        for status in (500, 501, 502, 504, 520):
-            proxy = self.node(lambda _, status=status: Reply(status, "<html>", "text/html"))
-            with self.assertRaises(UnknownOutcome, msg=status):
-                Client(proxy.endpoint, timeout=timeout).lock("a").acquire()
-        unsure = self.node(lambda _: problem("internal", 500, "unknown"))
-        with self.assertRaises(UnknownOutcome):
-            Client(unsure.endpoint, timeout=timeout).lock("a").acquire()
 
     @with_escalation(0.3, 2, 10)
     def test_truncated_headers_are_an_unknown_outcome(self, timeout: float) -> None:
@@ -718,82 +572,22 @@ class Waiting(WithNodes):
         self.assertEqual(was_closed, [False])
         eventually("the old request is closed", lambda: plain_waits[0].is_over)
 
-    def rejects_stream(self, rejection: Reply, later: Reply) -> Node:
-        """Starts a node that rejects the first stream, and sends `later` to all further waits."""
-        replies = iter([rejection])
+    @with_escalation(0.3, 2, 10)
+    def test_wait_continues_after_an_outage_during_a_confirmation(self, timeout: float) -> None:
+        tries, recorded = iter([CUT]), set()
 
         def handler(request: ReceivedRequest) -> Reply:
-            if "wait_ms" in request.body:
-                return next(replies, later)
-            return HELD if request.path == "/v1/locks/a" else healthy(request)
+            if "wait_ms" not in request.body:
+                return next(tries, HELD) if request.path == "/v1/locks/a" else healthy(request)
+            if request.body["wait_ms"] == 1:
+                recorded.add(request.body["request_id"])
+                return CUT
+            if request.body["request_id"] in recorded:
+                return problem("wait-timeout", 409, lock="a")
+            return events(("granted", lease()))
 
-        return self.node(handler)
-
-    @with_escalation(0.5, 4, 15)
-    def test_ambiguous_stream_rejection_is_an_unknown_outcome(self, timeout: float) -> None:
-        for rejection, error in (
-            (problem("timeout", 503, "unknown"), UnknownOutcome),
-            (problem("quota-exceeded", 429, "unknown"), UnknownOutcome),
-            (BY_PROXY, UnknownOutcome),
-            (problem("no-leader", 503), Refused),
-        ):
-            node = self.rejects_stream(rejection, problem("quota-exceeded", 429))
-            with self.assertRaises(error, msg=rejection):
-                Client(node.endpoint, timeout=timeout).lock("a", wait=0.001).acquire()
-
-    @with_escalation(0.5, 4, 15)
-    def test_unknown_outcome_of_a_rejected_stream_lasts_until_the_deadline(
-        self, timeout: float
-    ) -> None:
-        node = self.rejects_stream(BY_PROXY, problem("no-leader", 503))
-        with self.assertRaises(UnknownOutcome):
-            Client(node.endpoint, timeout=timeout).lock("a", wait=0.001).acquire()
-
-    def test_final_response_resolves_the_outcome_of_a_rejected_stream(self) -> None:
-        node = self.rejects_stream(BY_PROXY, Reply(200, lease()))
-        self.assertEqual(Client(node.endpoint).lock("a", wait=60).acquire().token, 7)
-        last = node.requests("POST", "/locks/")[-1]
-        self.assertNotEqual(last.headers.get("accept"), "text/event-stream")
-        node = self.rejects_stream(BY_PROXY, problem("wait-timeout", 409, lock="a"))
-        with self.assertRaises(WaitTimeout):
-            Client(node.endpoint).lock("a", wait=60).acquire()
-
-    def test_dropped_waiter_requeues_with_a_new_request_id(self) -> None:
-        gone = vars(problem("lease-gone", 410, how="abandoned"))["body"]
-        replies = iter([events(("refused", gone))])
-        node = self.queue(lambda _: next(replies, None) or events(("granted", lease())))
-        with Client(node.endpoint).lock("a", wait=60):
-            pass
-        waits = [it for it in node.received if "wait_ms" in it.body]
-        self.assertEqual(len({wait.body["request_id"] for wait in waits}), 2)
-
-    def test_released_waiter_does_not_requeue(self) -> None:
-        gone = vars(problem("lease-gone", 410, how="released"))["body"]
-        node = self.queue(lambda _: events(("refused", gone)))
-        with self.assertRaises(Refused) as rejected:
-            Client(node.endpoint).lock("a", wait=60).acquire()
-        self.assertEqual(rejected.exception.type, "lease-gone")
-        self.assertNotIsInstance(rejected.exception, LockHeld)
-        self.assertEqual(len([it for it in node.received if "wait_ms" in it.body]), 1)
-
-    def test_wait_of_years_is_one_request(self) -> None:
-        node = self.queue(lambda _: events(("granted", lease())))
-        Client(node.endpoint).lock("a", wait=math.inf).acquire()
-        waits = [it.body["wait_ms"] for it in node.received if "wait_ms" in it.body]
-        self.assertEqual(waits, [3_660 * 86_400_000])
-
-    def test_delayed_grant_is_renewed_before_use(self) -> None:
-        node = self.queue(lambda _: events(("granted", lease(ttl_ms=1))))
-        with Client(node.endpoint).lock("a", ttl=600, wait=60) as lock:
-            self.assertGreater(lock.remaining(), 350)
-            self.assertFalse(lock.lost)
-
-    def test_wait_timeout_is_reported_without_a_release(self) -> None:
-        over = vars(problem("wait-timeout", 409, lock="a", why={"text": "held by b"}))["body"]
-        node = self.queue(lambda _: events(("refused", over)))
-        with self.assertRaisesRegex(WaitTimeout, "held by b"):
-            Client(node.endpoint).lock("a", wait=1).acquire()
-        self.assertEqual(node.requests("DELETE", ""), [])
+        lock = Client(self.node(handler).endpoint, timeout=timeout).lock("a", wait=600).acquire()
+        self.assertEqual((lock.token, len(recorded)), (7, 1))
 
     def test_cancelled_wait_leaves_the_queue(self) -> None:
         node = self.queue(lambda _: events(("queued", PLACE), then="hang"))

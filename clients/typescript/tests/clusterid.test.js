@@ -81,15 +81,6 @@ test("first response wins over the grant of another cluster to a concurrent requ
   await eventually("its connection is closed", () => node.received[0].socket.destroyed);
 });
 
-test("foreign response other than 421 has an unknown outcome", async (t) => {
-  await withEscalation([0.3, 3, 30], async (timeout) => {
-    const headers = { "Oarlock-Cluster": OTHER };
-    const node = await start(t, (received) => ({ ...healthy(received), headers }));
-    const client = new Client({ endpoints: node.endpoint, cluster: OWN, timeout });
-    await assert.rejects(client.acquire("a"), { name: "UnknownOutcome", message: EXPLAINED });
-  });
-});
-
 test("retries reach every address of a name across IP versions and rotations", {
   skip: process.platform !== "linux" && "this system has one loopback address",
 }, async (t) => {
@@ -199,34 +190,5 @@ test("call that never gets a slot names both clusters", async (t) => {
     const { client } = await startReplaced(t, timeout);
     const reads = ["a", "b", "c"].map((name) => client.inspect(name));
     await Promise.all(reads.map((read) => assert.rejects(read, { message: EXPLAINED })));
-  });
-});
-
-test("response of the own cluster withdraws the advice", async (t) => {
-  await withEscalation([0.5, 3, 30], async (timeout) => {
-    const { client, node } = await startReplaced(t, timeout);
-    const handlers = [node.handler];
-    const leaderless = memberOf(OWN, () => problem("no-leader", 503));
-    node.handler = (received) => (handlers.pop() ?? leaderless)(received);
-    await assert.rejects(client.inspect("a"), /no-leader.*have a quorum$/);
-  });
-});
-
-test("wait warns of another cluster, and continues", async (t) => {
-  const { client, node } = await startReplaced(t, 60);
-  const [handlers, warnings] = [Array(3).fill(node.handler), foreignWarnings(t)];
-  node.handler = (received) => (handlers.pop() ?? memberOf(OWN))(received);
-  await (await client.campaign("a")).release();
-  assert.equal(warnings.length, 1);
-});
-
-test("lost lock names both clusters", async (t) => {
-  await withEscalation([1, 5, 30], async (ttl) => {
-    const node = await start(t, memberOf(OWN));
-    const client = new Client({ endpoints: [node.endpoint, await refusing(t)] });
-    const lock = await client.acquire("a", { ttl });
-    node.handler = memberOf(OTHER);
-    await eventually("the lock is lost", () => lock.lost);
-    assert.match(lock.signal.reason.message, new RegExp(`${REJECTED.source}; ${ADVICE}`));
   });
 });

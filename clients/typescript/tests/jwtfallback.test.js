@@ -1,5 +1,5 @@
 // Fallback to the accepted JWT while the cluster does not know the issuer's new signing key.
-// The cases here need a race or the client's internals. The conformance suite has the others.
+// The cases here need the client's internals. The conformance suite has the others.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
@@ -9,15 +9,13 @@ import { test } from "node:test";
 
 import { Client, Refused } from "../src/index.mjs";
 import { fallbackTimes, JwtFallback } from "../src/jwtfallback.js";
-import { eventually, healthy, lease, overrideTimeouts, problem, start } from "./mock-node.js";
+import { healthy, overrideTimeouts, problem, start } from "./mock-node.js";
 
 /** A lifetime of one second. */
 const CLAIMS = Buffer.from('{"iat":1000,"exp":1001}').toString("base64url");
 const OLD = `eyJhbGciOiJSUzI1NiJ9.${CLAIMS}.signature-0`;
-/** Two JWTs of another signing key. */
-const [NEW, NEWER] = [1, 2].map((it) => `eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ.${CLAIMS}.${it}`);
-/** A JWT of a third signing key. */
-const THIRD = NEW.replace(".", "AA.");
+/** A JWT of another signing key. */
+const NEW = `eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ.${CLAIMS}.1`;
 /** A JWT with the same header, and so the same key ID, as `OLD`. */
 const SAME_ID = OLD.replace("signature-0", "signature-1");
 const UNAUTHENTICATED = problem("unauthenticated", 401);
@@ -63,18 +61,7 @@ async function withFile(t) {
     await assert.rejects(found.client.inspect("a"), Refused);
     found.node.handler = handler;
   };
-  /** Sends a request whose first attempt gets `response` after `meanwhile`. It must succeed. */
-  const slowRequest = async (response, meanwhile) => {
-    const { handler } = found.node;
-    let finished;
-    found.node.handler = () => {
-      found.node.handler = handler;
-      finished = meanwhile();
-      return finished.then(() => response, () => response);
-    };
-    await found.client.inspect("slow").finally(() => finished);
-  };
-  return { ...found, rotate, slowRequest };
+  return { ...found, rotate };
 }
 
 test("latest JWT is presented after the fallback", async (t) => {
@@ -94,57 +81,4 @@ test("unused JWT does not displace the accepted JWT", () => {
   tokens.replace(NEW);
   tokens.onNotAccepted(NEW);
   assert.equal(tokens.presented().value, OLD);
-});
-
-test("slow success records the JWT of its request", async (t) => {
-  const { node, presented, rotate, slowRequest } = await withFile(t);
-  await rotate(NEW);
-  await slowRequest({ status: 200, body: lease() }, async () => {
-    await rotate(THIRD);
-    assert.deepEqual(await presented(), [THIRD, OLD]);
-  });
-  node.handler = accepts(NEW);
-  assert.deepEqual(await presented(), [NEW]);
-});
-
-test("slow success does not displace a later JWT", async (t) => {
-  const { node, presented, rotate, slowRequest } = await withFile(t);
-  await slowRequest({ status: 200, body: lease() }, async () => {
-    node.handler = accepts(NEW);
-    await rotate(NEW);
-    assert.deepEqual(await presented(), [NEW]);
-  });
-  await rotate(THIRD);
-  assert.deepEqual(await presented(), [THIRD, NEW]);
-});
-
-test("slow 401 is retried after a refresh", async (t) => {
-  const { node, presented, rotate, slowRequest } = await withFile(t);
-  await rotate(NEW);
-  await slowRequest(UNAUTHENTICATED, async () => {
-    assert.deepEqual(await presented(), [NEW, OLD]);
-    await rotate(NEWER);
-  });
-  assert.deepEqual(node.requests("GET", "/slow").map(tokenOf), [NEWER, OLD]);
-});
-
-test("slow 401 is retried once its JWT is accepted", async (t) => {
-  const { node, presented, rotate, slowRequest } = await withFile(t);
-  await rotate(NEW);
-  await slowRequest(UNAUTHENTICATED, async () => {
-    node.handler = accepts(NEW);
-    assert.deepEqual(await presented(), [NEW]);
-  });
-});
-
-test("concurrent requests all fall back", async (t) => {
-  const { client, node, rotate } = await withFile(t);
-  await rotate(NEW);
-  node.received.length = 0;
-  node.handler = async (received) => {
-    await eventually("all requests have arrived", () => node.received.length >= 3);
-    return accepts(OLD)(received);
-  };
-  await Promise.all(["a", "b", "c"].map((name) => client.inspect(name)));
-  assert.deepEqual(node.received.map(tokenOf), [NEW, NEW, NEW, OLD, OLD, OLD]);
 });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client, Refused, UnknownOutcome, WaitTimeout } from "../src/index.mjs";
+import { Client } from "../src/index.mjs";
 import {
   events,
   eventually,
@@ -18,7 +18,6 @@ import {
 } from "./mock-node.js";
 
 const PLACE = { lock: "a", lease_id: "2e".repeat(16), position: 1 };
-const BY_PROXY = { status: 503, body: "no streams", type: "text/plain" };
 
 /** Starts a node whose lock is held. `stream` handles the requests that wait. */
 async function queue(test, stream) {
@@ -53,14 +52,6 @@ test("wait fails over with the same request id", async (t) => {
   });
 });
 
-test("dropped waiter requeues with a new request id", async (t) => {
-  const replies = [refused("lease-gone", 410, { how: "abandoned" })];
-  const node = await queue(t, () => replies.pop() ?? events([["granted", lease()]]));
-  await new Client({ endpoints: node.endpoint }).lock("a", { wait: 60 }, () => {});
-  const waits = node.received.filter(({ body }) => "wait_ms" in body);
-  assert.equal(new Set(waits.map(({ body }) => body.request_id)).size, 2);
-});
-
 test("wait shows the error of a gateway while it retries", async (t) => {
   const denied = { status: 403, body: "denied by the gateway", type: "text/plain" };
   const replies = [events([["queued", PLACE]], "cut")];
@@ -77,20 +68,6 @@ test("wait shows the error of a gateway while it retries", async (t) => {
   node.handler = healthy;
   await (await waiting).release();
   assert.ok(warnings.length < node.received.length - 3, "equal errors share a warning");
-});
-
-test("released waiter does not requeue", async (t) => {
-  const node = await queue(t, () => refused("lease-gone", 410, { how: "released" }));
-  const waiting = new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
-  await assert.rejects(waiting, { name: "Refused", type: "lease-gone" });
-  assert.equal(node.received.length, 1);
-});
-
-test("late grant is renewed before use", async (t) => {
-  const node = await queue(t, () => events([["granted", lease(1)]]));
-  const lock = await new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
-  assert.ok(lock.remaining() > 15);
-  assert.equal(node.requests("POST", "renew").length, 1);
 });
 
 test("fresh grant after a wait needs no renewal or new connection", async (t) => {
@@ -142,57 +119,6 @@ test("plain wait stays open until another node responds", async (t) => {
     await client.lock("a", { wait: 60 }, () => assert.equal(wasClosed, false));
     await eventually("the old request is closed", () => node.received[1].socket.destroyed);
   });
-});
-
-/** Starts a node that rejects the first stream, and sends `later` to all further waits. */
-async function rejectsStream(test, rejection, later) {
-  const replies = [rejection];
-  return await start(test, (it) => "wait_ms" in it.body ? replies.pop() ?? later : healthy(it));
-}
-
-test("ambiguous stream rejection is an unknown outcome", async (t) => {
-  const cases = [
-    [problem("timeout", 503, { outcome: "unknown" }), UnknownOutcome],
-    [problem("quota-exceeded", 429, { outcome: "unknown" }), UnknownOutcome],
-    [BY_PROXY, UnknownOutcome],
-    [problem("no-leader", 503), Refused],
-  ];
-  for (const [rejection, error] of cases) {
-    await withEscalation([0.5, 4, 15], async (timeout) => {
-      const node = await rejectsStream(t, rejection, problem("quota-exceeded", 429));
-      const client = new Client({ endpoints: node.endpoint, timeout });
-      await assert.rejects(client.acquire("a", { wait: 0.001 }), error);
-    });
-  }
-});
-
-test("unknown outcome of a rejected stream lasts until the deadline", async (t) => {
-  await withEscalation([0.5, 4, 15], async (timeout) => {
-    const node = await rejectsStream(t, BY_PROXY, problem("no-leader", 503));
-    const client = new Client({ endpoints: node.endpoint, timeout });
-    await assert.rejects(client.acquire("a", { wait: 0.001 }), UnknownOutcome);
-  });
-});
-
-test("final response resolves the outcome of a rejected stream", async (t) => {
-  const grants = await rejectsStream(t, BY_PROXY, { status: 200, body: lease() });
-  const client = new Client({ endpoints: grants.endpoint });
-  assert.equal(await client.lock("a", { wait: 60 }, (lock) => lock.token), 7);
-  assert.equal(grants.received[1].headers.accept, "application/json");
-  const refuses = await rejectsStream(t, BY_PROXY, problem("wait-timeout", 409, { lock: "a" }));
-  const waiting = new Client({ endpoints: refuses.endpoint }).acquire("a", { wait: 60 });
-  await assert.rejects(waiting, WaitTimeout);
-});
-
-test("wait timeout is reported without a release", async (t) => {
-  const node = await queue(t, () => {
-    return refused("wait-timeout", 409, { lock: "a", why: { text: "held by b" } });
-  });
-  const waiting = new Client({ endpoints: node.endpoint }).acquire("a", { wait: 1 });
-  await assert.rejects(waiting, (error) => {
-    return error instanceof WaitTimeout && error.message.includes("held by b");
-  });
-  assert.equal(node.requests("DELETE", "").length, 0);
 });
 
 test("aborted wait leaves the queue immediately", async (t) => {
