@@ -62,7 +62,9 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
             .map(|Suggestion { words, purpose }| format!("{words} {purpose}"))
             .collect();
         // The message of a superseded build ends with a remedy, to which these are alternatives.
-        let separator = if error.kind() == Some("superseded") { ", or" } else { ";" };
+        let has_remedy =
+            error.problem.as_ref().is_some_and(|problem| problem.newer_build.is_some());
+        let separator = if has_remedy { ", or" } else { ";" };
         error.message = format!("{}{separator} add {}", error.message, alternatives.join(", or "));
     }
 
