@@ -121,6 +121,14 @@ pub(crate) const REACHED: &[&str] = &[
     "an event watched by the Rust client",
     "a job that handed its lock over",
     "a force release by the Rust client",
+    "calls timed beside a hung node",
+    "a stale read that missed a write",
+    "an entry that the next leader committed",
+    "a proposed entry that a snapshot superseded",
+    "a truncated entry that was committed",
+    "a grant that raced with the copy of a release",
+    "a revoked credential sent to a lagging follower",
+    "a revocation that arrived in a snapshot",
 ];
 
 #[derive(Default)]

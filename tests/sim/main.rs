@@ -18,7 +18,8 @@
 //!
 //! A run has either `clients`, which call the service and use every lock feature, or `users`, which
 //! connect over the network and have a further oracle, which also receives the log. Most seeds turn
-//! on only one or two kinds of client and of fault; see `swarm.rs`.
+//! on only one or two kinds of client and of fault; see `swarm.rs`. In some seeds, the users inject
+//! the faults themselves; see `users/directed`.
 //!
 //! A failure prints the command that reproduces it. A range of 3,000 seeds must also trigger every
 //! kind of fault and reach every expected event; see `fault_coverage.rs`.

@@ -338,6 +338,15 @@ impl RunningNode {
         index
     }
 
+    pub(crate) fn last_log(&self) -> Option<LogId> {
+        self.replicator.raft().data_metrics().borrow_watched().last_log
+    }
+
+    /// Returns the index of the last entry that the log has purged, or 0.
+    pub(crate) fn purged_index(&self) -> u64 {
+        self.replicator.raft().data_metrics().borrow_watched().purged.map_or(0, |id| id.index)
+    }
+
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.machine.with_position(|_, position| position.last_log_id)
     }

@@ -16,7 +16,7 @@ use crate::panics;
 use crate::random::Random;
 use crate::swarm::{Breadth, Scenario};
 use crate::trace::{Now, Trace, lock};
-use crate::users::{UserKind, UserMix, Users};
+use crate::users::{ClusterControl, UserKind, UserMix, Users};
 use crate::workload::Workload;
 
 /// Time after healing within which all requests must finish and all nodes must agree. The final
@@ -98,9 +98,11 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
         Scenario::Service(breadth) => (breadth, None),
         Scenario::Users(breadth) => (breadth, Some(UserMix::draw(breadth, &mut random.fork()))),
         Scenario::Ordinary => (Breadth::Narrow, Some(UserMix::draw_ordinary(&mut random.fork()))),
+        Scenario::Directed { nodes } => return run_directed(seed, nodes, length, random),
     };
     let auth_required = mix.as_ref().is_some_and(|mix| mix.auth_required);
-    let mut cluster = new_cluster(&mut random, length, auth_required);
+    let shape = ClusterShape::draw(&mut random);
+    let mut cluster = new_cluster(&mut random, length, shape, auth_required);
     let Common { members, coverage, .. } = cluster.common.clone();
 
     let is_idle = mix.as_ref().is_some_and(UserMix::has_only_patient_jobs);
@@ -135,15 +137,52 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
     report(seed, &cluster)
 }
 
-fn new_cluster(random: &mut Random, length: Length, auth_required: bool) -> Cluster {
+/// Runs the directed episodes, which inject their own faults.
+fn run_directed(seed: u64, nodes: u64, length: Length, mut random: Random) -> Report {
+    // Some episodes wait until the leader has purged its log.
+    let shape = ClusterShape { nodes, snapshot_log_entries: random.within(20, 40) };
+    let mix = UserMix::for_directed_episodes();
+    let mut cluster = new_cluster(&mut random, length, shape, mix.auth_required);
+    let mut users = Users::start(&cluster, cluster.common.members.clone(), &mix, random.fork());
+
+    let control = ClusterControl::default();
+    users.start_episodes(control.clone(), length.busy_ms);
+    while !users.is_idle() && is_passing(&cluster) {
+        control.run_actions(&mut cluster);
+        cluster.tick();
+        users.tick(1);
+    }
+    cluster.heal();
+    quiesce(&mut cluster, &mut users);
+    report(seed, &cluster)
+}
+
+#[derive(Clone, Copy)]
+struct ClusterShape {
+    nodes: u64,
+    snapshot_log_entries: u64,
+}
+
+impl ClusterShape {
+    fn draw(random: &mut Random) -> Self {
+        let nodes = if random.per_mille(250) { 5 } else { 3 };
+        // Often small enough that a restarted node needs a snapshot.
+        let snapshot_log_entries =
+            if random.per_mille(500) { random.within(10, 60) } else { random.within(60, 400) };
+        Self { nodes, snapshot_log_entries }
+    }
+}
+
+fn new_cluster(
+    random: &mut Random,
+    length: Length,
+    shape: ClusterShape,
+    auth_required: bool,
+) -> Cluster {
     let now = Now::default();
     let trace = Trace::new(now.clone(), length.keeps_lines);
     let coverage = FaultCoverage::default();
-    let count = if random.per_mille(250) { 5 } else { 3 };
-    let members: Vec<u64> = (1..=count).collect();
-    // Often small enough that a restarted node needs a snapshot.
-    let snapshot_log_entries =
-        if random.per_mille(500) { random.within(10, 60) } else { random.within(60, 400) };
+    let members: Vec<u64> = (1..=shape.nodes).collect();
     let spares = spares_of(&members);
     let common = Common {
         members,
@@ -151,7 +190,7 @@ fn new_cluster(random: &mut Random, length: Length, auth_required: bool) -> Clus
         oracle: Oracle::new(now.clone(), trace.clone(), &coverage),
         trace,
         coverage,
-        snapshot_log_entries,
+        snapshot_log_entries: shape.snapshot_log_entries,
         segment_bytes: random.within(4, 32) * 1024,
         builds: Arc::default(),
         auth_required,

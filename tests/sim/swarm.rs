@@ -16,17 +16,21 @@ pub(crate) enum Scenario {
     Users(Breadth),
     /// The `users`, and [ordinary conditions](crate::faults::ordinary).
     Ordinary,
+    /// The episodes of `users/directed`, in a cluster with this many nodes.
+    Directed { nodes: u64 },
 }
 
 impl Scenario {
     /// The scenario is not drawn, so that every short range of seeds has all. Seed 2 is the
     /// first tier. Users get the most seeds, because only they run the protocols and the Rust client.
     pub(crate) fn of(seed: u64) -> Self {
-        match seed % 8 {
-            1 => Self::Service(Breadth::Wide),
-            2 => Self::Users(Breadth::Wide),
-            3 | 5 => Self::Service(Breadth::Narrow),
-            4 => Self::Ordinary,
+        match seed % 16 {
+            1 | 9 => Self::Service(Breadth::Wide),
+            2 | 10 => Self::Users(Breadth::Wide),
+            3 | 5 | 11 => Self::Service(Breadth::Narrow),
+            4 | 12 => Self::Ordinary,
+            8 => Self::Directed { nodes: 3 },
+            13 => Self::Directed { nodes: 5 },
             _ => Self::Users(Breadth::Narrow),
         }
     }

@@ -84,7 +84,10 @@ impl Roster {
         };
         let mut step = step.clone();
         match &mut step {
-            Step::Cut(cut) | Step::BlockDials(cut) | Step::Heal(cut) => *cut = links(cut)?,
+            Step::Cut(cut)
+            | Step::BlockDials(cut)
+            | Step::StallReplication(cut)
+            | Step::Heal(cut) => *cut = links(cut)?,
             Step::Crash { node, .. }
             | Step::Reset { node, .. }
             | Step::Start { node }

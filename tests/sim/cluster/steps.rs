@@ -31,6 +31,7 @@ impl Cluster {
             Step::Cut(links) => self.common.net.block(links, fault),
             Step::BlockDials(links) => self.common.net.block_dials(links, fault),
             Step::BlockDialsToLeader => self.block_dials_to_leader(fault),
+            Step::StallReplication(links) => self.common.net.stall_replication(links, fault),
             Step::Reset { node, hosts } => self.reset(*node, hosts, fault),
             Step::PeerLatency { delay_ms } => self.common.net.set_peer_latency(*delay_ms, fault),
             Step::Heal(links) => self.common.net.unblock(links),

@@ -50,6 +50,10 @@ pub(crate) enum Step {
     BlockDials(Vec<(u64, u64)>),
     /// Blocks the streams that the other members open to the leader.
     BlockDialsToLeader,
+    /// Holds the entries, the snapshots and their acknowledgements on these links, each in one
+    /// direction. Heartbeats, votes and forwarded requests have other streams, and still pass.
+    StallReplication(Vec<(u64, u64)>),
+    /// Ends every fault of these links.
     Heal(Vec<(u64, u64)>),
     /// Resets the streams between a node and these hosts.
     Reset {
@@ -220,9 +224,12 @@ const USER_KINDS: &[(&str, Kind)] = &[
     ("planned stop", restarts::plan),
 ];
 
+/// The kind of all faults that the episodes in `users/directed` inject.
+pub(crate) const DIRECTED_KIND: &str = "directed";
+
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
     let planned = KINDS.iter().chain(USER_KINDS).map(|(name, _)| *name);
-    let others = [upgrades::KIND, partial::KIND, ordinary::KIND];
+    let others = [upgrades::KIND, partial::KIND, ordinary::KIND, DIRECTED_KIND];
     planned.chain(aimed::KINDS).chain(outages::KINDS).chain(others)
 }
 

@@ -6,6 +6,7 @@
 //! - A lost packet is retransmitted, and delays the packets behind it.
 //! - A cut link holds all packets until it is healed or one end gives up.
 //! - A firewall rule does the same to the streams that one node opens to another, in both directions.
+//! - Stalled replication does the same to the streams that carry entries and snapshots.
 //! - With a wrong MTU, a large packet is lost on every attempt and blocks the stream.
 //! - A killed process closes its streams. A host without power sends nothing, and resets its
 //!   streams when it returns.
@@ -87,6 +88,8 @@ struct State {
     blocked: BTreeMap<(u64, u64), FaultId>,
     /// The pairs of dialer and listener whose streams a firewall rule blocks, each with its fault.
     blocked_dials: BTreeMap<(u64, u64), FaultId>,
+    /// The links on which the replication streams are stalled in one direction, each with its fault.
+    stalled_replication: BTreeMap<(u64, u64), FaultId>,
     /// The nodes behind a firewall, each with the peers with which it can still communicate.
     firewalls: BTreeMap<u64, BTreeSet<u64>>,
     /// The largest packet that a node can send, and the fault that limits it.
@@ -165,6 +168,7 @@ impl Net {
             link_quality_fault: HEALING,
             blocked: BTreeMap::new(),
             blocked_dials: BTreeMap::new(),
+            stalled_replication: BTreeMap::new(),
             firewalls: BTreeMap::new(),
             mtus: BTreeMap::new(),
             distances: BTreeMap::new(),
@@ -270,11 +274,17 @@ impl Net {
         lock(&self.state).blocked_dials.extend(links.iter().map(|link| (*link, fault)));
     }
 
+    /// Holds the packets of the replication streams on these links, each in the given direction.
+    pub(crate) fn stall_replication(&self, links: &[(u64, u64)], fault: FaultId) {
+        lock(&self.state).stalled_replication.extend(links.iter().map(|link| (*link, fault)));
+    }
+
     pub(crate) fn unblock(&self, links: &[(u64, u64)]) {
         let mut state = lock(&self.state);
         for link in links {
             state.blocked.remove(link);
             state.blocked_dials.remove(link);
+            state.stalled_replication.remove(link);
         }
     }
 
@@ -300,8 +310,8 @@ impl Net {
         lock(&self.state).blocked.is_empty()
     }
 
-    /// Whether link quality is normal, every node can dial, and no replay is in progress. A replayed
-    /// heartbeat can be mistaken for that of a live leader.
+    /// Whether link quality is normal, every node can dial and replicate, and no replay is in
+    /// progress. A replayed heartbeat can be mistaken for that of a live leader.
     pub(crate) fn is_fine(&self) -> bool {
         let state = lock(&self.state);
         state.link_quality_fault == HEALING
@@ -309,6 +319,7 @@ impl Net {
             && state.distances.is_empty()
             && state.peer_latency.0 == (0, 0)
             && state.blocked_dials.is_empty()
+            && state.stalled_replication.is_empty()
             && !state.active_pipes().any(Pipe::is_replaying)
     }
 

@@ -249,6 +249,15 @@ impl State {
         *newest = id.max(*newest);
     }
 
+    /// Returns the fault that stalls this pipe because it belongs to a replication stream.
+    fn replication_stall_of(&self, id: u64) -> Option<FaultId> {
+        let pipe = self.pipes.get(&id)?;
+        let fault = *self.stalled_replication.get(&(pipe.from, pipe.to))?;
+        // The dialer states the purpose, and its pipe has the lower id.
+        let purpose = self.pipes.get(&id.min(pipe.other))?.tap.purpose?;
+        matches!(purpose, Purpose::Append | Purpose::Snapshot).then_some(fault)
+    }
+
     pub(super) fn deliver(&mut self, id: u64, now: u64, trace: &Trace, woken: &mut Vec<Waker>) {
         let link_quality = self.link_quality;
         while let Some(pipe) = self.pipes.get_mut(&id)
@@ -263,6 +272,7 @@ impl State {
             let dial = if id < other { (from, to) } else { (to, from) };
             let blocked_dial = self.blocked_dials.get(&dial).copied();
             let cut = self.cut_by(from, to).or(too_large).or(blocked_dial);
+            let cut = cut.or_else(|| self.replication_stall_of(id));
             let Some(pipe) = self.pipes.get_mut(&id) else { return };
             let held = cut.is_some() || pipe.silent;
             if held || self.random.per_mille(link_quality.lost_per_mille) {

@@ -50,7 +50,7 @@ impl Admin {
     /// Creates the credentials of the users, and returns their access token.
     async fn create_credentials(&mut self) -> String {
         let rights = ["acquire", "inspect", "force"];
-        let rate_quota = self.random.pick(&RATE_QUOTAS).filter(|_| self.env.ordinary.is_none());
+        let rate_quota = self.random.pick(&RATE_QUOTAS).filter(|_| self.env.may_have_quota);
         let quotas = json!({"requests_per_second": rate_quota});
         let identities = json!({"identities": [
             {"name": "users", "rights": rights, "quotas": quotas},

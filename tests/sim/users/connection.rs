@@ -34,9 +34,7 @@ pub(super) struct Connection {
     close_per_mille: u64,
     /// The probability, per mille, that it closes its sending side after a request, as `nc -N` does.
     half_close_per_mille: u64,
-    /// Whether the client connects to a random node itself. No health check then closes its connection
-    /// to a node without a quorum, so it sees the errors at the end of a request's deadline.
-    is_direct: bool,
+    route: Route,
     random: Random,
     token: String,
     open: Option<OpenConnection>,
@@ -44,6 +42,16 @@ pub(super) struct Connection {
     abandoned: Option<(Request, Delivery)>,
     /// The node that has received the last request.
     pub(super) last_node: u64,
+}
+
+/// How a client chooses the node of a new connection. Without the load balancer, no health check
+/// closes its connection to a node without a quorum, so it sees the errors at the end of a request's
+/// deadline.
+#[derive(Clone, Copy)]
+enum Route {
+    Balancer,
+    RandomNode,
+    Node(u64),
 }
 
 struct OpenConnection {
@@ -74,7 +82,11 @@ impl Connection {
             timeout: Duration::from_millis(*random.pick(&env.timeouts_ms)),
             close_per_mille: *random.pick(&[0, 200, 1_000]),
             half_close_per_mille: *random.pick(&env.half_close_rates),
-            is_direct: random.per_mille(DIRECT_PER_MILLE),
+            route: if random.per_mille(DIRECT_PER_MILLE) {
+                Route::RandomNode
+            } else {
+                Route::Balancer
+            },
             random: random.fork(),
             token: String::new(),
             open: None,
@@ -100,7 +112,11 @@ impl Connection {
     }
 
     pub(super) fn use_balancer(&mut self) {
-        self.is_direct = false;
+        self.route = Route::Balancer;
+    }
+
+    pub(super) fn use_node(&mut self, node: u64) {
+        self.route = Route::Node(node);
     }
 
     /// Returns true with a probability of `rate` per mille.
@@ -252,11 +268,14 @@ impl Connection {
             return Some(open);
         }
 
-        let (socket, marked_down) = if self.is_direct {
-            let node = *self.random.pick(&self.env.nodes);
-            (self.balancer.connect_to(node, port).await?, CancellationToken::new())
-        } else {
-            self.balancer.connect(port).await?
+        let node = match self.route {
+            Route::Balancer => None,
+            Route::RandomNode => Some(*self.random.pick(&self.env.nodes)),
+            Route::Node(node) => Some(node),
+        };
+        let (socket, marked_down) = match node {
+            Some(node) => (self.balancer.connect_to(node, port).await?, CancellationToken::new()),
+            None => self.balancer.connect(port).await?,
         };
         let mut open = OpenConnection { socket: BufReader::new(socket), port, marked_down };
         if port == REDIS_PORT && !self.token.is_empty() {

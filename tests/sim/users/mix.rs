@@ -94,6 +94,8 @@ pub(crate) struct UserMix {
     pub(super) has_foreign_cluster: bool,
     pub(super) aims_at_any_write: bool,
     pub(super) has_large_values: bool,
+    /// Whether the users may get a rate quota, if they authenticate.
+    pub(super) may_have_quota: bool,
     /// Set if the run has these conditions instead of faults.
     pub(crate) ordinary: Option<Conditions>,
     /// Each client with one address has one of these timeouts.
@@ -144,6 +146,7 @@ impl UserMix {
                 || (!is_impatient && random.per_mille(ANY_WRITE_PER_MILLE)),
             has_large_values: breadth == Breadth::Narrow
                 && random.per_mille(LARGE_VALUES_PER_MILLE),
+            may_have_quota: true,
             ordinary: None,
             timeouts_ms,
             half_close_rates,
@@ -158,9 +161,25 @@ impl UserMix {
             has_foreign_cluster: false,
             aims_at_any_write: false,
             has_large_values: false,
+            may_have_quota: false,
             ordinary: Some(Conditions::draw(random)),
             timeouts_ms: vec![PATIENT_TIMEOUT_MS],
             half_close_rates: HALF_CLOSE_RATES.to_vec(),
+        }
+    }
+
+    /// Returns the settings for a run in which only the directed episodes create clients.
+    pub(crate) fn for_directed_episodes() -> Self {
+        Self {
+            kinds: Vec::new(),
+            auth_required: true,
+            has_foreign_cluster: false,
+            aims_at_any_write: false,
+            has_large_values: false,
+            may_have_quota: false,
+            ordinary: None,
+            timeouts_ms: vec![PATIENT_TIMEOUT_MS],
+            half_close_rates: vec![0],
         }
     }
 

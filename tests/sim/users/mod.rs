@@ -16,13 +16,14 @@
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
 //! `writers`, `counters`, `scripts`, `queues` and the `crowd` change data without a lock, and
 //! `visitors` lose their credentials. Some connections of jobs lead to a `foreign_cluster`. Each seed turns on a random
-//! subset of them; see `mix.rs`.
+//! subset of them; see `mix.rs`. Other seeds run the `directed` episodes instead.
 
 mod admin;
 mod balancer;
 mod connection;
 mod counters;
 mod crowd;
+mod directed;
 mod foreign_cluster;
 mod jobs;
 mod jwt;
@@ -45,6 +46,8 @@ use std::time::Duration;
 use self::admin::Admin;
 use self::balancer::Balancer;
 use self::connection::Connection;
+pub(crate) use self::directed::ClusterControl;
+use self::directed::Director;
 use self::foreign_cluster::ForeignCluster;
 use self::jobs::JobProcess;
 pub(crate) use self::mix::{UserKind, UserMix};
@@ -96,6 +99,7 @@ struct UserEnv {
     is_stopping: Arc<AtomicBool>,
     aims_at_any_write: bool,
     has_large_values: bool,
+    may_have_quota: bool,
     has_crowd: bool,
     /// Set if the run has these conditions instead of faults.
     ordinary: Option<Conditions>,
@@ -165,6 +169,7 @@ impl Users {
             is_stopping: Arc::default(),
             aims_at_any_write: mix.aims_at_any_write,
             has_large_values: mix.has_large_values,
+            may_have_quota: mix.may_have_quota,
             has_crowd: mix.has(UserKind::Crowd),
             ordinary: mix.ordinary,
             write_receiver: Arc::default(),
@@ -291,6 +296,14 @@ impl Users {
 
     fn admin(&mut self) -> Admin {
         Admin::new(self.connection(), self.random.fork())
+    }
+
+    /// Starts the directed episodes, which continue at least until `upto_ms`.
+    pub(crate) fn start_episodes(&mut self, control: ClusterControl, upto_ms: u64) {
+        let (env, balancer) = (self.env.clone(), self.balancer.clone());
+        let director =
+            Director::new(env, balancer, self.scripts.connector(), control, self.random.fork());
+        self.scripts.spawn(director.run(upto_ms));
     }
 
     /// Starts jobs that must keep their locks and queue positions until [`Workload::stop`].

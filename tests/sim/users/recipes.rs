@@ -94,15 +94,20 @@ impl Recipe {
 
     /// Returns the request with which the holder `id` tries to acquire the lock.
     pub(super) fn acquire(self, id: &str) -> Request {
-        let (lock, ttl) = (self.lock(), self.ttl_ms().unwrap_or(0).to_string());
+        self.acquire_lock(&self.lock(), id)
+    }
+
+    /// Like [`Self::acquire`], for any lock.
+    pub(super) fn acquire_lock(self, lock: &str, id: &str) -> Request {
+        let ttl = self.ttl_ms().unwrap_or(0).to_string();
         match self {
             Self::RedisPy | Self::CacheAdd | Self::Pipeline => {
-                Request::redis(&["SET", &lock, id, "NX", "PX", &ttl])
+                Request::redis(&["SET", lock, id, "NX", "PX", &ttl])
             }
-            Self::Spring => Request::redis(&["EVAL", CREATE_OR_RENEW, "1", &lock, id, &ttl]),
-            Self::Redisson => Request::redis(&["EVAL", CREATE_HASH, "1", &lock, id, &ttl]),
-            Self::Symfony => Request::redis(&["EVAL", ADD_DEADLINE, "1", &lock, id, &ttl]),
-            Self::Huey => Request::redis(&["HSETNX", &lock, "task", id]),
+            Self::Spring => Request::redis(&["EVAL", CREATE_OR_RENEW, "1", lock, id, &ttl]),
+            Self::Redisson => Request::redis(&["EVAL", CREATE_HASH, "1", lock, id, &ttl]),
+            Self::Symfony => Request::redis(&["EVAL", ADD_DEADLINE, "1", lock, id, &ttl]),
+            Self::Huey => Request::redis(&["HSETNX", lock, "task", id]),
             Self::Terraform => {
                 Request::http(format!("LOCK /terraform/{lock}"), json!({"ID": id, "Who": id}))
             }

@@ -224,7 +224,7 @@ impl Settings {
 }
 
 /// Whether the error says that the call has had no effect, and will have none.
-fn is_not_applied(error: &ClientError) -> bool {
+pub(super) fn is_not_applied(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(problem) => problem.outcome == Fate::NotDone,
         ClientError::Unreachable(_) => true,
