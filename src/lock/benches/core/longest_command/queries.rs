@@ -30,6 +30,7 @@ use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::lock_summaries::SummarySearch;
 use oarlock_core::query::name_range::NameRange;
 use oarlock_core::query::overview::{OverviewParams, OverviewSearch, StateFilter};
+use oarlock_core::query::past_waits::WaitSearch;
 use oarlock_core::query::recent_grants::RecentSearch;
 use oarlock_core::time::{LockDelay, Period, Wait};
 
@@ -382,6 +383,8 @@ impl Bench {
         self.search("query a page of keys", page, CLIENTS_PER_CHUNK, Machine::list_keys);
         let recent = RecentSearch::new(NameRange::Prefix(prefix.into()), 0, 10_000, 8 << 20);
         self.search("query recent grants", recent, ITEMS_PER_CHUNK, Machine::search_recent);
+        let waits = WaitSearch::new(vec![NameRange::Prefix(prefix.into())], 0, 1 << 20);
+        self.search("query ended waits", waits, ITEMS_PER_CHUNK, Machine::search_waits);
 
         let summaries = SummarySearch::new(prefix.into(), SUMMARIES_MAX);
         self.search("query summaries", summaries, ITEMS_PER_CHUNK, Machine::search_summaries);
