@@ -130,7 +130,7 @@ function showFoot(page, range) {
   byId('pages').hidden = !isPaged;
   byId('back').disabled = !isPaged || page.skip === 0;
   byId('more').disabled = !isPaged || isLast(page) || page.skip >= SKIP_MAX;
-  fillOrHide(byId('past-note'), range.completeFrom > range.from && `Grants may be missing before ${dateTime(range.completeFrom, range.until)}.`);
+  fillOrHide(byId('past-note'), range.completeFrom > range.from && `History is complete from ${dateTime(range.completeFrom, range.until)}.`);
 }
 
 /** Updates the text of all rows. Also called between fetches, so that durations keep advancing. */
