@@ -18,14 +18,33 @@ from bed import Bed, Cost, Scenario, find_program, process_of, row, run
 from connections import Http, Redis, check, check_equal
 from meter import Meter, commands_cpu_s, process_cpu_s
 from tab import Tab, throttled
-from testbed import ENVIRONMENT, HOST, Cluster, eventually, reserve_port
+from testbed import ENVIRONMENT, HOST, Cluster, Node, eventually, reserve_port
 
 #: The default page size of the API and the CLI.
 LIMIT = 100
+#: The number of random names that a busy cluster changes between two queries.
+CHANGES = 1_000
+#: Free locks in the history per held lock. At the large size, they fill the ring with its 65,536 grants, and
+#: put more than 100,000 locks into the archive.
+PAST_LOCKS_PER_HELD = 1.8
+
+
+def choose_changed(bed: Bed, names: list[str]) -> list[str]:
+    return bed.rng.sample(names, min(len(names), CHANGES))
+
+
+def after_many_changes(bed: Bed, change: Callable[[], object], work: Callable[[], object]) -> float:
+    """Measures `work` after each call of `change`, whose writes take longer to settle than a single one."""
+
+    def prepare() -> None:
+        change()
+        time.sleep(10 * bed.plan.settle_s)
+
+    return bed.nodes.cost(work, prepare=prepare)
 
 
 class Locks(Scenario):
-    """Held locks under ten prefixes, and as many other locks in the history, of which a few have failed."""
+    """Held locks under ten prefixes, and more free locks in the history, of which a few have failed."""
 
     unit, sizes, quick_sizes = "locks", (1_000, 100_000), (LIMIT, 2 * LIMIT)
 
@@ -33,26 +52,39 @@ class Locks(Scenario):
         super().__init__(bed)
         self.teams = [bed.word() for _ in range(10)]
         self.failed = self.new_names(bed.rng.randint(3, 9))
+        self.small_prefix = f"{bed.word()}/"
+        self.past: list[str] = []
 
     def new_names(self, count: int) -> list[str]:
         return [f"{self.bed.rng.choice(self.teams)}/{self.bed.rng.randbytes(8).hex()}" for _ in range(count)]
 
     def grow(self, size: int) -> None:
-        held, finished = self.new_names(size - self.size), self.new_names(size - self.size)
+        held = self.new_names(size - self.size)
+        finished = self.new_names(round(len(held) * PAST_LOCKS_PER_HELD))
         self.bed.acquire_all(held)
         for first in range(0, len(finished), 1_000):
             self.bed.release_all(self.bed.acquire_all(finished[first : first + 1_000]))
+        self.bed.release_all(self.bed.acquire_all([f"{self.small_prefix}{number}" for number in range(10)]))
         self.bed.acquire_all(self.failed)
         for name in self.failed:
             self.bed.http.call("DELETE", f"/v1/locks/{name}?all=true&lock_delay_ms=0")
 
-        self.held, self.finished = self.bed.rng.choice(held), finished[-1]
+        self.held, self.finished = self.bed.rng.choice(held), finished.pop()
+        self.past += finished
         self.tab = Tab(held=size, failed=len(self.failed))
         self.acquire_alone = functools.cache(lambda: self.acquire_beside([]))
 
     def after_change(self, work: Callable[[], object]) -> Cost:
-        """Changes a lock before each query, so that no cache can hide the cost of the query."""
+        """Changes one lock before each query. That is nearly the best case, as the node rereads only 64 locks."""
         return Cost(self.bed.nodes.cost(work, prepare=lambda: self.bed.pair(self.new_names(1)[0])))
+
+    def after_changes(self, work: Callable[[], object]) -> Cost:
+        """Changes 1,000 locks before each query. They have a history already, so the number of locks stays."""
+
+        def change() -> None:
+            self.bed.release_all(self.bed.acquire_all(choose_changed(self.bed, self.past)))
+
+        return Cost(after_many_changes(self.bed, change, work))
 
     @row("memory/node", is_linear=True)
     def memory(self) -> Cost:
@@ -63,6 +95,13 @@ class Locks(Scenario):
     def first_load(self) -> Cost:
         """The first page load after all locks were created."""
         return Cost(self.bed.nodes.once(lambda: self.tab.load(self.bed.http)))
+
+    @row("cli/first-list-on-terminal", is_linear=True)
+    def cli_first_list_on_terminal(self) -> Cost:
+        """The first `oarlock list` on a terminal, at a node that has served no query."""
+        cluster = self.bed.cluster
+        node = next(node for node in cluster.nodes if node not in (self.bed.leader, cluster.follower()))
+        return Cost(self.bed.nodes.once(lambda: self.check_list(self.run_on_terminal(node, "list"))))
 
     @row("memory/node-with-tab", is_linear=True)
     def memory_with_tab(self) -> Cost:
@@ -77,7 +116,7 @@ class Locks(Scenario):
 
     @row("ui/refresh")
     def refresh(self) -> Cost:
-        """The overview, the count of failures and the timeline, after an event."""
+        """The overview, the count of failures and the timeline, after one lock has changed."""
         return self.after_change(lambda: self.tab.refresh(self.bed.http))
 
     @row("ui/overview")
@@ -131,9 +170,21 @@ class Locks(Scenario):
         path = f"/v1/history/{self.finished}"
         return Cost(self.bed.nodes.cost(lambda: check_equal(len(self.get(path, "grants")), 1)))
 
+    @row("http/timeline-of-lock")
+    def timeline_of_lock(self) -> Cost:
+        """The timeline of one lock."""
+        path = f"/v1/history?lock={self.finished}"
+        return self.after_change(lambda: check_equal(len(self.get(path, "grants")), 1))
+
+    @row("http/timeline-of-prefix")
+    def timeline_of_prefix(self) -> Cost:
+        """The timeline of a prefix with ten locks."""
+        path = f"/v1/history?prefix={self.small_prefix}"
+        return self.after_change(lambda: check(len(self.get(path, "grants")) >= 10, "the timeline lacks grants"))
+
     @row("http/metrics")
     def metrics(self) -> Cost:
-        """`/v1/metrics`, which has up to 5,000 locks."""
+        """`/v1/metrics`, which has up to 5,000 locks, after one lock has changed."""
         return self.after_change(lambda: self.scrape(self.bed.http))
 
     @row("http/acquire-beside-tab", peer="no tab")
@@ -163,7 +214,7 @@ class Locks(Scenario):
     @row("cli/list-on-terminal")
     def cli_list_on_terminal(self) -> Cost:
         """`oarlock list` on a terminal, where it also shows the last runs."""
-        return self.after_change(lambda: self.check_list(self.run_on_terminal("list")))
+        return self.after_change(lambda: self.check_list(self.run_on_terminal(self.bed.leader, "list")))
 
     @row("cli/inspect")
     def cli_inspect(self) -> Cost:
@@ -185,6 +236,18 @@ class Locks(Scenario):
         """`oarlock history / --timeline`."""
         return self.command(["history", "/", "--timeline"], f"({'|'.join(self.teams)})/")
 
+    # These rows come last, because they add thousands of grants to the ring.
+
+    @row("ui/refresh-busy")
+    def refresh_busy(self) -> Cost:
+        """The requests of `ui/refresh`, after 1,000 random locks have changed."""
+        return self.after_changes(lambda: self.tab.refresh(self.bed.http))
+
+    @row("http/metrics-busy")
+    def metrics_busy(self) -> Cost:
+        """`/v1/metrics`, after 1,000 random locks have changed."""
+        return self.after_changes(lambda: self.scrape(self.bed.http))
+
     def get(self, path: str, field: str) -> list[object]:
         return list(self.bed.http.call("GET", path)[field])
 
@@ -204,11 +267,11 @@ class Locks(Scenario):
 
         return Cost(self.bed.nodes.cost(work))
 
-    def run_on_terminal(self, *arguments: str) -> str:
+    def run_on_terminal(self, node: Node, *arguments: str) -> str:
         screen, terminal = pty.openpty()
         termios.tcsetwinsize(terminal, (50, 200))
         command = [self.bed.cluster.program, *arguments]
-        environment = ENVIRONMENT | {"OARLOCK_ENDPOINTS": self.bed.leader.endpoint, "TERM": "xterm"}
+        environment = ENVIRONMENT | {"OARLOCK_ENDPOINTS": node.endpoint, "TERM": "xterm"}
         output = b""
         with subprocess.Popen(command, env=environment, stdout=terminal, stderr=terminal) as process:
             os.close(terminal)
@@ -220,7 +283,9 @@ class Locks(Scenario):
         return output.decode()
 
     def acquire_beside(self, readers: list[Callable[[Http], float | None]]) -> float:
-        """Returns the median CPU time of the leader between the request and the response of an acquire.
+        """Returns the mean CPU time of the leader between the request and the response of an acquire.
+
+        A median would hide the few acquires that wait for a long query.
 
         Each reader repeats on its own connection, and may return the seconds to wait before its next call.
         """
@@ -246,7 +311,7 @@ class Locks(Scenario):
                 is_done.set()
             for task in tasks:
                 task.result()
-        return statistics.median(used_s)
+        return statistics.mean(used_s)
 
 
 class Keys(Scenario):
@@ -258,12 +323,14 @@ class Keys(Scenario):
         super().__init__(bed)
         self.prefixes = [bed.word() for _ in range(10)]
         self.rare_keys = sorted(f"{self.name}:{bed.word()}" for _ in range(10))
+        self.all_keys: list[str] = []
         self.backup_file = bed.cluster.directory / "backup"
 
     def grow(self, size: int) -> None:
         rng = self.bed.rng
         keys = [] if self.size else list(self.rare_keys)
         keys += [f"{rng.choice(self.prefixes)}:{rng.randbytes(8).hex()}" for _ in range(size - self.size - len(keys))]
+        self.all_keys += keys
         commands = [("SET", key, rng.randbytes(16).hex(), "NX", "EX", "86400") for key in keys]
         for address in (self.bed.redis_address, self.bed.peer_redis[0].address):
             with Redis(address) as redis:
@@ -295,8 +362,18 @@ class Keys(Scenario):
 
     @row("redis/dbsize", peer="Redis")
     def dbsize(self) -> Cost:
-        """`DBSIZE`."""
-        return self.bed.beside_redis(self.check_size)
+        """`DBSIZE`, after 1,000 random keys were deleted and set again."""
+        server, meter = self.bed.peer_redis
+        with Redis(self.bed.redis_address) as own, Redis(server.address) as peer:
+
+            def change() -> None:
+                keys = choose_changed(self.bed, self.all_keys)
+                own.pipeline([("DEL", key) for key in keys], 1)
+                own.pipeline([("SET", key, self.bed.owner, "NX", "EX", "86400") for key in keys], "OK")
+
+            own_s = after_many_changes(self.bed, change, lambda: self.check_size(own))
+            # Redis returns a counter, so changes do not affect its cost.
+            return Cost(own_s, meter.cost(lambda: self.check_size(peer)))
 
     @row("cli/backup", peer="Redis `SAVE`", is_linear=True)
     def backup(self) -> Cost:

@@ -11,7 +11,7 @@ from report import format_table
 Samples = dict[Row, list[tuple[int, str, Cost]]]
 
 #: The highest acceptable growth from the small size to the large one, by the name of the row.
-GROWTH_GOALS = {"ui/refresh": 5.0, "cli/list-on-terminal": 5.0}
+GROWTH_GOALS = {"ui/refresh": 5.0, "ui/refresh-busy": 5.0, "cli/list-on-terminal": 5.0}
 #: The highest acceptable ratio to the peer, at the large size.
 RATIO_GOALS = {"http/acquire-beside-tab": 1.2, "redis/scan-prefix": 0.1, "cli/run": 0.5}
 
