@@ -43,11 +43,15 @@ impl ClientError {
 
     /// Creates the error for a lock that was already lost when its grant arrived.
     pub(crate) fn late_grant(explanation: &str) -> Self {
+        Self::Unknown(Self::late_grant_reason(explanation))
+    }
+
+    pub(crate) fn late_grant_reason(explanation: &str) -> Reason {
         let message = format!(
             "the lock was granted, but lost before it could be used, so no work has started; use a \
              longer TTL ({explanation})"
         );
-        Self::Unknown(Reason::new(Cause::LateGrant, message))
+        Reason::new(Cause::LateGrant, message)
     }
 
     /// Why the request has no final response. `None` for a rejection, and for a wrong setting.

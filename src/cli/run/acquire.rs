@@ -275,17 +275,18 @@ impl RunArgs {
 
         // The margin must fit into the leases, which can be shorter than `--ttl`.
         let stop_before = |leases: &[Lease]| Some(self.fit_stop_before(stop_before, leases));
-        match progress.show_during(acquire.guard(stop_before, interrupt)).await {
+        let result = progress.show_during(acquire.guard(stop_before, interrupt)).await;
+        if result.is_err() {
+            waiting::finish_release(client).await;
+        }
+        match result {
             Ok(lock) => Ok(lock),
             Err(AcquireLoopError::Failed(failure)) => Err(self.acquire_error(&request, failure)),
             Err(AcquireLoopError::Unused(error)) if request.tick.is_some() => {
                 let message = format!("{error}\n{TICK_NOT_STARTED}");
                 Err(CliError::from(error).with_message(message))
             }
-            Err(AcquireLoopError::Unused(error)) => {
-                waiting::finish_release(client).await;
-                Err(error.into())
-            }
+            Err(AcquireLoopError::Unused(error)) => Err(error.into()),
             Err(AcquireLoopError::Interrupted { by: signal, is_cancelled }) => {
                 Err(waiting::interrupted_error(&request, signal, is_cancelled))
             }

@@ -24,12 +24,12 @@ use crate::acquire::route::acquire_by_route;
 use crate::call::Call;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::wire::{AcquireManyRequest, FailureRequest, WithTerms, WorkResult};
+use crate::wire::{AcquireManyRequest, FailureRequest, Lease, WithTerms, WorkResult};
 
 /// Time limit for reporting an unused grant. The release that follows matters more.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The lease ids of a queued request, by lock name.
+/// The lease ids of a request, by lock name.
 type Places = BTreeMap<String, String>;
 
 fn record_place(places: &mut Places, queued: &Queued) {
@@ -70,8 +70,14 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
         }
     }
 
-    /// Whether a node has reported a queue position.
-    pub(crate) fn is_queued(&self) -> bool {
+    /// Keeps the lease ids of a grant that the caller has not received yet.
+    pub(crate) fn record_grant(&self, leases: &[Lease]) {
+        let places = leases.iter().map(|lease| (lease.lock.clone(), lease.lease_id.clone()));
+        *lock(&self.places) = places.collect();
+    }
+
+    /// Whether a node has reported a queue position or a grant.
+    pub(crate) fn has_lease_ids(&self) -> bool {
         !lock(&self.places).is_empty()
     }
 
@@ -80,18 +86,11 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
         self.is_armed = false;
     }
 
-    /// Records the result that the caller receives.
+    /// Records the result that the caller receives. The cleanup stays enabled only if the locks may
+    /// have been granted despite an error.
     pub(crate) fn record_result<T>(&mut self, result: &Result<T, ClientError>) {
-        match result {
-            Ok(_) => self.disarm(),
-            Err(error) => self.record_error(error),
-        }
-    }
-
-    /// Records an error. The cleanup stays enabled only if the locks may have been granted.
-    pub(crate) fn record_error(&mut self, error: &ClientError) {
         // A response that the client could not decode may have been a grant.
-        if matches!(error, ClientError::Unknown(_) | ClientError::Protocol(_)) {
+        if matches!(result, Err(ClientError::Unknown(_) | ClientError::Protocol(_))) {
             self.call.record_unresolved();
         } else {
             self.disarm();
@@ -99,7 +98,7 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
     }
 
     fn may_have_leases(&self) -> bool {
-        self.call.may_be_applied() || self.is_queued()
+        self.call.may_be_applied() || self.has_lease_ids()
     }
 
     /// Cancels the request, and returns whether the cluster has confirmed that. With a `failure`, a
@@ -148,6 +147,9 @@ async fn cancel_acquire(
     failure: Option<&'static str>,
 ) -> bool {
     if request.terms.once.is_some() {
+        if let Some(reason) = failure {
+            client.report_unused(places.into_values().collect(), reason).await;
+        }
         return false;
     }
 

@@ -5,6 +5,7 @@
 //! up. Resending with a wait of 1 ms records the request id, so that all later copies are rejected.
 
 use crate::acquire::encoded::{EncodedAcquire, SHORTEST_WAIT_MS};
+use crate::acquire::id_source::IdSource;
 use crate::call::Call;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -23,6 +24,11 @@ impl Client {
             return Err(rejection);
         }
 
+        // An application that has supplied the id may queue with it next, so nothing may be recorded.
+        if acquire.id_source == IdSource::Application && acquire.wait.is_zero() {
+            return Err(unconfirmed(&rejection));
+        }
+
         // A node would ignore the wait of an ordered request on the multiplexed connection.
         let mut retry = acquire.with_wait(SHORTEST_WAIT_MS)?.to_request();
         retry.may_multiplex = false.into();
@@ -33,14 +39,18 @@ impl Client {
             // The caller has not asked for this wait, and expects the original rejection.
             Err(ClientError::Refused(problem)) if is_decision(&problem) => Err(rejection),
             // Any other rejection, such as that of an expired credential, does not stop a copy.
-            Err(error) => Err(ClientError::Unknown(error.to_reason().reword(|why| {
-                format!(
-                    "one node rejected the acquire, but another did not respond and may still grant \
-                     this request: {why}"
-                )
-            }))),
+            Err(error) => Err(unconfirmed(&error)),
         }
     }
+}
+
+fn unconfirmed(error: &ClientError) -> ClientError {
+    ClientError::Unknown(error.to_reason().reword(|why| {
+        format!(
+            "one node rejected the acquire, but another did not respond and may still grant this \
+             request: {why}"
+        )
+    }))
 }
 
 /// Whether another copy of a rejected acquire may still be granted. A request whose wait or lease

@@ -11,12 +11,12 @@
 //!  acquire_loop             acquires again after a late grant or a lost queue position (in `lock`)
 //!    send_acquire           sends one request ID, within the budget of wait connections
 //!      wait_locally         polls while the process has no wait connection to spare
-//!      wait_in_cluster      waits in the queue, and fails over when its event stream breaks
+//!      wait_in_cluster      waits in the queue, if at all, and fails over when its event stream breaks
 //!      confirm_rejection    makes a rejection final while another copy is unresolved
 //!  cancel_acquire           undoes the request of a caller that has given up
 //! ```
 //!
-//! `route` chooses between the two endpoints. `single_lock` and `multi_lock` have their public
+//! Between the first two, `route` chooses the endpoint. `single_lock` and `multi_lock` have their public
 //! methods, and compute the local lease deadline of a grant. `validation` rejects invalid names and
 //! sizes without a request, and `self_conflict` explains a rejection if this process holds the lock.
 

@@ -48,13 +48,8 @@ impl Client {
             acquire = acquire.with_wait(remaining_wait_ms(wait_ends_at))?;
         }
 
-        let needs_confirmation = match ms(acquire.wait) {
-            // An application that has supplied the id may queue with it next.
-            0 => acquire.id_source != IdSource::Application,
-            // The cluster records the rejection.
-            SHORTEST_WAIT_MS => false,
-            _ => true,
-        };
+        // The cluster records the rejection of the shortest wait.
+        let needs_confirmation = ms(acquire.wait) != SHORTEST_WAIT_MS;
         let sent_at = since_boot();
         let result = match self.wait_in_cluster(call, &acquire, on_queued).await {
             Err(error) if needs_confirmation => {

@@ -11,6 +11,7 @@
 
 use std::future::pending;
 use std::pin::{Pin, pin};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
@@ -48,7 +49,7 @@ pub struct Acquire<'a> {
     call: Call,
     /// The end of the wait, as time since boot.
     wait_until: Duration,
-    on_queued: &'a mut (dyn FnMut(Queued) + Send),
+    on_queued: Mutex<&'a mut (dyn FnMut(Queued) + Send)>,
     /// See [`Acquire::reporting_unused`].
     failure: Option<&'static str>,
 }
@@ -97,6 +98,7 @@ impl<'a> Acquire<'a> {
         let wait_ms = request.request.wait_ms;
         let wait = Duration::from_millis(wait_ms.unwrap_or(0));
         let (call, wait_until) = (client.waiting_call(wait), since_boot().saturating_add(wait));
+        let on_queued = Mutex::new(on_queued);
         let mut acquire =
             Self { client, request, id_source, call, wait_until, on_queued, failure: None };
         if let Some(wait_ms) = wait_ms {
@@ -120,7 +122,7 @@ impl<'a> Acquire<'a> {
     }
 
     /// Acquires the locks, and returns a guard that renews them. `stop_before` chooses its notice of
-    /// a loss. If `interrupt` completes during a request, that request is cancelled.
+    /// a loss. If `interrupt` completes first, the request is cancelled.
     pub async fn guard<I>(
         &mut self,
         stop_before: impl Fn(&[Lease]) -> Option<Duration> + Sync,
@@ -157,8 +159,7 @@ impl<'a> Acquire<'a> {
                 Err(AcquireLoopError::Failed(error))
                     if self.requeues(&error, &mut superseded_by) => {}
                 Err(AcquireLoopError::Failed(error)) if had_late_grant => {
-                    let late_grant = after_late_grant(&error).map(AcquireLoopError::Unused);
-                    return Err(late_grant.unwrap_or(AcquireLoopError::Failed(error)));
+                    return Err(AcquireLoopError::Failed(after_late_grant(error)));
                 }
                 result => return result,
             }
@@ -168,9 +169,9 @@ impl<'a> Acquire<'a> {
         }
     }
 
-    /// Sends the current request, and checks that its grant is still held.
+    /// Sends the current request, and returns its grant if that is still held.
     async fn acquire_once<I>(
-        &mut self,
+        &self,
         notice: Notice<'_>,
         interrupt: Pin<&mut impl Future<Output = I>>,
     ) -> Result<Grant, AcquireLoopError<I>> {
@@ -182,70 +183,78 @@ impl<'a> Acquire<'a> {
         }
 
         let result = {
-            let on_queued = pending.listener(&mut *self.on_queued);
-            let mut sending =
-                Box::pin(acquire_by_route(client, &call, request, id_source, &on_queued));
+            let on_queued = pending.listener(|queued| {
+                self.on_queued.lock().unwrap_or_else(PoisonError::into_inner)(queued);
+            });
+            let mut acquiring = Box::pin(async {
+                let (granted, trust) = tokio::select! {
+                    biased;
+                    result = acquire_by_route(client, &call, request, id_source, &on_queued) => result?,
+                    never = keep_session(client, &request.request) => never,
+                };
+                pending.record_grant(&granted.leases);
+                Ok::<_, ClientError>(self.accept(&call, granted.leases, trust, notice).await)
+            });
             tokio::select! {
                 biased;
                 by = interrupt => {
                     // The cluster rejects the report of an unused grant if the waiter was
                     // disconnected at the grant, so a queued request stays connected.
-                    let _connection_guard = pending.is_queued().then_some(sending);
-                    let cancelling = timeout(RELEASE_TIMEOUT, Box::pin(pending.cancel(self.failure)));
-                    let is_cancelled = cancelling.await.unwrap_or(false);
+                    let _connection_guard = pending.has_lease_ids().then_some(acquiring);
+                    let cancelling = Box::pin(pending.cancel(self.failure));
+                    let is_cancelled = timeout(RELEASE_TIMEOUT, cancelling).await.unwrap_or(false);
                     return Err(AcquireLoopError::Interrupted { by, is_cancelled });
                 }
-                result = &mut sending => result,
-                never = keep_session(client, &request.request) => never,
+                result = &mut acquiring => result,
             }
         };
+        pending.record_result(&result);
 
-        let (leases, trust) = match result {
-            Ok((granted, trust)) => (granted.leases, trust),
-            Err(error) => {
-                pending.record_error(&error);
-                // The lease has expired before a node could respond, so there is nothing to release.
-                if is_late_grant(&error) && id_source != IdSource::Application {
-                    return Err(AcquireLoopError::Unused(ClientError::late_grant(
-                        &error.to_string(),
-                    )));
-                }
-                return Err(AcquireLoopError::Failed(error));
+        match result {
+            Ok(accepted) => accepted.map_err(AcquireLoopError::Unused),
+            // The lease has expired before a node could respond, so there is nothing to release.
+            Err(error) if is_late_grant(&error) && id_source != IdSource::Application => {
+                Err(AcquireLoopError::Unused(ClientError::late_grant(&error.to_string())))
             }
-        };
+            Err(error) => Err(AcquireLoopError::Failed(error)),
+        }
+    }
 
-        // Until the caller has the grant, dropping this future must release the locks.
-        call.record_unresolved();
-        let confirmed = match notice {
-            Some(notice) => client.confirm_grant(&call, &leases, trust, notice(&leases)).await,
-            None if counts_as_lost(trust, None) => {
-                client.confirm_grant(&call, &leases, trust, None).await
-            }
-            None => Ok(trust),
-        };
-        pending.disarm();
-        drop(pending);
+    /// Returns a grant that is still held, and gives any other back.
+    async fn accept(
+        &self,
+        call: &Call,
+        leases: Vec<Lease>,
+        trust: Trust,
+        notice: Notice<'_>,
+    ) -> Result<Grant, ClientError> {
+        // Leases without a guard are renewed only if they would otherwise count as lost.
+        if notice.is_none() && !counts_as_lost(trust, None) {
+            return Ok((leases, trust));
+        }
 
-        match confirmed {
+        let stop_before = notice.and_then(|notice| notice(&leases));
+        match self.client.confirm_grant(call, &leases, trust, stop_before).await {
             Ok(trust) => Ok((leases, trust)),
             Err(error) => {
-                Box::pin(self.discard_grant(&leases, &error)).await;
-                Err(AcquireLoopError::Unused(error))
+                // A failure stays with a joined grant, so it is only for a job that finally fails.
+                let spares_joined = notice.is_none() || self.retries_after(&error);
+                Box::pin(self.discard_grant(&leases, &error, spares_joined)).await;
+                Err(error)
             }
         }
     }
 
     /// Gives back a grant that cannot be used because of `error`. At the deadline of the acquire,
     /// the release continues in the background; see [`Client::given_back`].
-    async fn discard_grant(&mut self, leases: &[Lease], error: &ClientError) {
+    async fn discard_grant(&self, leases: &[Lease], error: &ClientError, spares_joined: bool) {
         // Other jobs of the named holder, or other calls with the same ID, may rely on the leases.
         if self.id_source != IdSource::Generated {
             return;
         }
 
         if let Some(reason) = self.failure {
-            // A failure would stay with a joined grant even if the next request succeeds.
-            let holder = self.request.terms.holder.as_ref().filter(|_| self.retries_after(error));
+            let holder = self.request.terms.holder.as_ref().filter(|_| spares_joined);
             let lease_ids = unjoined_lease_ids(self.client, holder, leases).await;
             self.client.report_unused(lease_ids, reason).await;
         }
@@ -376,17 +385,21 @@ mod tests {
         (listener, Client::new(Options { endpoints, ..Options::default() }), request.into())
     }
 
-    /// Rejects one acquire, and waits until the client has read the response.
     async fn reject(listener: &TcpListener, status: u16, kind: &str) {
+        let problem = serde_json::json!({ "type": kind, "title": "", "status": status, "detail": "",
+            "outcome": "not_done", "retry_after_ms": (status == 429).then_some(300) });
+        respond(listener, status, &problem).await;
+    }
+
+    /// Responds to one acquire, and waits until the client has read the response.
+    async fn respond(listener: &TcpListener, status: u16, body: &serde_json::Value) {
         let (mut stream, _) = listener.accept().await.expect("a client connects");
         let mut received = Vec::new();
         while !received.ends_with(b"}") {
             assert!(stream.read_buf(&mut received).await.expect("the read succeeds") > 0);
         }
 
-        let problem = serde_json::json!({ "type": kind, "title": "", "status": status, "detail": "",
-            "outcome": "not_done", "retry_after_ms": (status == 429).then_some(300) });
-        let body = problem.to_string();
+        let body = body.to_string();
         let head = format!("HTTP/1.1 {status} x\r\nconnection: close\r\n");
         let response = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
         stream.write_all(response.as_bytes()).await.expect("the write succeeds");
@@ -409,6 +422,21 @@ mod tests {
             matches!(result, Err(AcquireLoopError::Interrupted { is_cancelled: true, .. })),
             "{result:?}"
         );
+    }
+
+    #[tokio::test]
+    async fn interruption_during_first_renewal_ends_acquire() {
+        let (listener, client, request) = fake_node().await;
+        let interrupted = async {
+            // The grant has too little time left for its guard, and its renewal gets no response.
+            let lease = serde_json::json!({ "lock": "a", "lease_id": "1", "token": 1, "owner": "test",
+                "mode": "exclusive", "ttl_ms": 30_000, "remaining_ms": 100, "waited_ms": 0 });
+            respond(&listener, 200, &lease).await;
+            listener.accept().await.expect("the client sends a renewal")
+        };
+
+        let result = Acquire::new(&client, request, &mut drop).guard(|_| None, interrupted).await;
+        assert!(matches!(result, Err(AcquireLoopError::Interrupted { .. })), "{result:?}");
     }
 
     #[tokio::test]

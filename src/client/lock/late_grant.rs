@@ -70,14 +70,18 @@ pub(crate) fn has_dropped_out(error: &ClientError) -> bool {
 /// grant, if that is the real cause. The grant has used up the time of the next attempt. Its minimum
 /// hold time or lock-delay may also be what blocks the call, and the caller must not conclude that
 /// another client does the work.
-pub(crate) fn after_late_grant(error: &ClientError) -> Option<ClientError> {
-    let is_consequence = match error {
+pub(crate) fn after_late_grant(error: ClientError) -> ClientError {
+    let is_consequence = match &error {
         ClientError::Refused(problem) => {
             matches!(problem.kind.as_str(), "lock-held" | "wait-timeout")
         }
         _ => error.is_outage(),
     };
-    is_consequence.then(|| ClientError::late_grant(&format!("the next attempt failed: {error}")))
+    if !is_consequence {
+        return error;
+    }
+    let reason = ClientError::late_grant_reason(&format!("the next attempt failed: {error}"));
+    ClientError::Unknown(reason.with_causes_of(&error.to_reason()))
 }
 
 /// Whether the local deadline leaves less than 90 % of the leases' remaining time. That happens

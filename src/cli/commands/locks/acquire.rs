@@ -211,6 +211,9 @@ async fn acquire_leases(
     let mut acquire =
         Acquire::new(client, request.to_acquire(), &mut on_queued).reporting_unused(NOT_STARTED);
     let result = progress.show_during(acquire.leases(interrupt)).await;
+    if result.is_err() {
+        waiting::finish_release(client).await;
+    }
 
     let retry_flags = format!("--request-id {}{owner_flag}", acquire.request_id());
     match result {
@@ -219,10 +222,7 @@ async fn acquire_leases(
         Err(AcquireLoopError::Unused(error)) if request.request_id.is_some() => {
             Err(with_retry_advice(error, &retry_flags))
         }
-        Err(AcquireLoopError::Unused(error)) => {
-            waiting::finish_release(client).await;
-            Err(error.into())
-        }
+        Err(AcquireLoopError::Unused(error)) => Err(error.into()),
         // The lock may have been granted, and only a retry with the same id finds out.
         Err(AcquireLoopError::Failed(error @ ClientError::Unknown(_))) => {
             Err(with_retry_advice(error, &retry_flags))
