@@ -136,10 +136,10 @@ impl Buffer {
         }
     }
 
-    /// Erases the messages that every reader has passed. Unlike a watch, a subscription cannot start
+    /// Erases the messages that every subscriber has passed. Unlike a watch, a subscription cannot start
     /// in the past, so no client can receive them anymore.
     fn erase_read_messages(&mut self) {
-        let first_unread = self.readers.first_pending().unwrap_or(self.next_revision);
+        let first_unread = self.readers.first_pending_message().unwrap_or(self.next_revision);
         let start = self.batches_before(self.erased_before_revision);
         let end = self.batches_before(first_unread);
         if start < end {

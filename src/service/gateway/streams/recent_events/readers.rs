@@ -122,9 +122,12 @@ impl Readers {
         Some(first_pending)
     }
 
-    /// Returns the lowest revision that any reader has yet to read.
-    pub(super) fn first_pending(&self) -> Option<u64> {
-        self.by_id.values().filter_map(|reader| Some(*reader.pending.as_ref()?.start())).min()
+    /// Returns the lowest revision that any subscriber of a channel has yet to read.
+    pub(super) fn first_pending_message(&self) -> Option<u64> {
+        let indexes = [InterestKind::Channel, InterestKind::ChannelsUnder]
+            .map(|kind| &self.by_interest[kind as usize]);
+        let subscribers = indexes.into_iter().flat_map(KeyIndex::values).flatten();
+        subscribers.filter_map(|id| Some(*self.by_id.get(id)?.pending.as_ref()?.start())).min()
     }
 
     #[cfg(test)]

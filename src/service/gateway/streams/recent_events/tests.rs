@@ -271,7 +271,8 @@ fn assert_reads_whole_message(cursor: &mut Cursor) {
 #[test]
 fn message_is_retained_only_until_slowest_subscriber_has_read_it() {
     let recent = RecentEvents::new(0, 16_384);
-    let _idle_watcher = watch(&recent, 1, "quiet/");
+    let _stalled_watcher = watch(&recent, 1, "quiet/");
+    write(&recent, "quiet/unread");
     let (mut fast, mut slow) = (subscribe(&recent), subscribe(&recent));
 
     // The slow subscriber stays this many messages behind, and so never has read all.
