@@ -181,7 +181,7 @@ fn conditions_table(tokens: &[ListedToken], screen: &Screen) -> String {
 /// conditions for a JWT.
 fn pipe_table(list: &TokenList) -> String {
     let mut text =
-        format!("{:<22} {:<16} {:<12} {:<14} RIGHTS\n", "ID", "NAME", "KIND", "EXPIRES IN");
+        format!("{:<22} {:<16} {:<12} {:<14} PERMISSIONS\n", "ID", "NAME", "KIND", "EXPIRES IN");
     for token in &list.tokens {
         let AccessTokenInfo { token_id, name, rights, expires_in_ms, .. } = &token.info;
         let kind = token.kind();
