@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use oarlock_core::acquire_options::FreezeBypass;
 use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
 use oarlock_core::ids::{
     LeaseId, LockName, Metadata, Owner, RecordKey, RecordValue, ValidationError,
@@ -99,6 +100,18 @@ pub fn freeze_all_locks(machine: &mut Machine, lease_id: LeaseId, wall_ms: u64) 
         Ok(Acquire { metadata, ..Acquire::new(Claims::One(claim), owner, LeaseLifetime::Forever) })
     };
     machine.amend_freeze(&build().expect("the constants are valid"), wall_ms);
+}
+
+/// Whether a request asks to bypass all freezes. The freeze of a restore does not allow that: the
+/// lock looks free, although a job from the old cluster may still be working under it.
+pub(crate) fn is_override(request: &Acquire) -> bool {
+    let bypass = request.options().and_then(|options| options.bypass.as_deref());
+    matches!(bypass, Some(FreezeBypass::All(_)))
+}
+
+/// Whether the freeze of a restore has not been lifted yet.
+pub(crate) fn is_frozen_by_restore(machine: &Machine) -> bool {
+    machine.freezes("/").iter().any(|freeze| freeze.holder.metadata.get(RESTORE_KEY).is_some())
 }
 
 /// Makes a restored cluster reject anonymous clients, although it has no credential.

@@ -5,6 +5,7 @@
 //! still be valid with it added. That also rules out options that the user has already given.
 
 use oarlock_client::wire::Problem;
+use oarlock_service::restore::RESTORE_KEY;
 
 use crate::cli::CliError;
 use crate::cli::flags::holder::quoted;
@@ -106,6 +107,8 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
                 suggestions.push(Suggestion::new(TAKE_OVER, "to revoke it from its holder"));
             }
         }
+        // No override bypasses the freeze of a restore, and its reason names the next step.
+        "frozen" if problem.freezes.iter().any(|it| it.metadata.contains_key(RESTORE_KEY)) => {}
         "frozen" => {
             suggestions.extend(suggest_wait(problem));
             let purpose = "to bypass the freeze (requires the `force` permission)";

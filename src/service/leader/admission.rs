@@ -6,7 +6,8 @@
 //!
 //! 1. Authorization. The request was authorized for the locks that it names. This step covers the
 //!    locks that only the state knows: those of a lease, a session or a named holder. It also checks
-//!    that a release of kept leases is for the caller's own identity.
+//!    that a release of kept leases is for the caller's own identity, and that no override bypasses
+//!    the freeze of a restore.
 //! 2. The feature level. A command that the cluster does not support fails with `NotUpgraded`. The
 //!    batcher protects the log too, but rejects a whole batch.
 //! 3. Charging. The command gets the account of its caller, and must fit into the quotas.
@@ -18,6 +19,7 @@ use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
 use crate::leader::quota::{Grouping, Payer, Receipt};
+use crate::restore::{is_frozen_by_restore, is_override};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
@@ -49,6 +51,18 @@ impl LeaderService {
         {
             return Err(ServiceError::Forbidden(
                 "permission denied: only the identity that kept a lock can release it by name"
+                    .to_owned(),
+            ));
+        }
+
+        // That freeze exists from the cluster's first entry, so no command can overtake it.
+        if let Operation::Acquire(acquire) = &command.operation
+            && is_override(acquire)
+            && self.replicator.with_machine(is_frozen_by_restore)
+        {
+            return Err(ServiceError::Forbidden(
+                "this cluster was restored, and no override bypasses that freeze; an operator must \
+                 run `oarlock thaw --restore`"
                     .to_owned(),
             ));
         }

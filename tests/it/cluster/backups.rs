@@ -142,6 +142,8 @@ fn restored_cluster_grants_nothing_until_its_own_freeze_is_lifted() {
     let request = r#"{"owner":"me","ttl_ms":60000}"#;
     let rejection = new.acquire("open", request);
     assert!(rejection.text("detail").contains("oarlock thaw --restore"), "{rejection:?}");
+    let urgent = r#"{"locks":[{"name":"open"}],"owner":"me","ttl_ms":60000,"override":"urgent"}"#;
+    assert_eq!(new.retry_request("POST", "/v1/locks", urgent).status, 403);
     assert_eq!(new.retry_request("POST", &format!("/v1/leases/{lease}/renew"), "").status, 200);
 
     thaw_restored(&new);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use oarlock_client::wire::{Comparison, Stoppage, Usage};
+use oarlock_service::restore::RESTORE_KEY;
 
 use super::reachability::{START_VOTERS_ADVICE, reachable};
 use super::reports::{
@@ -58,11 +59,12 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
             views.push((report.address.as_str(), view));
         }
     }
-    let (usage, alarms, clocks, level) = tokio::join!(
+    let (usage, alarms, clocks, level, restore) = tokio::join!(
         usage(globals, &reports),
         diagnosis::stoppages(globals, views.iter().copied()),
         clocks(globals, &reports),
         level(globals, &reports),
+        restore_freeze(globals, &reports),
     );
 
     checks.extend([
@@ -73,6 +75,7 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
         members(&reports).named("members"),
         states(&reports).named("states"),
     ]);
+    checks.extend(restore.map(|finding| finding.named("restore")));
     checks.extend(network::examine(&reports));
     checks.extend(nodes::examine(&reports));
     checks.extend(level.map(|finding| finding.named("level")));
@@ -208,6 +211,18 @@ fn quorum(reports: &[NodeReport]) -> Finding {
     } else {
         pass(observation)
     }
+}
+
+/// Warns if the freeze of a restore blocks all grants. A caller that may not list it gets no finding.
+async fn restore_freeze(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<Finding> {
+    let (report, _) = best_response(reports).filter(|(_, status)| status.ready)?;
+    let listing = globals.client_at(&report.address, DETAILS_DEADLINE).freezes("").await.ok()?;
+    listing.freezes.iter().any(|freeze| freeze.metadata.contains_key(RESTORE_KEY)).then(|| {
+        warn(
+            "the cluster was restored, and grants no lock yet",
+            "make sure that the jobs of the old cluster have ended, and run `oarlock thaw --restore`",
+        )
+    })
 }
 
 /// Reports the leader's alarms (stoppages), which come with their own description and advice.
