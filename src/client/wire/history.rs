@@ -83,8 +83,8 @@ fn read_metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Metadata,
 /// A wait that ended without a grant: who gave up, after how long, and what was in the way. A request
 /// for multiple locks has one entry for each. A request that is rejected without waiting has none.
 ///
-/// The cluster retains 32 waits for each lock, and 8 MiB in total, apart from its grants. It keeps
-/// the latest waits of a lock, and prefers long ones among the others.
+/// The cluster retains 32 waits for each lock, and 8 MiB in total, apart from its grants. It evicts
+/// short and old waits first. Below feature level 10, it records none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -96,7 +96,8 @@ pub struct PastWait {
     /// Key-value strings that other clients can see. `oarlock.build` is the request's build number.
     #[serde(default)]
     pub metadata: Metadata,
-    /// Wall-clock time of the first request, for display only; RFC 3339.
+    /// Wall-clock time of the first request, for display only; RFC 3339. If the cluster lost its
+    /// quorum during the wait, the time is late by the length of the outage.
     pub since: String,
     /// Wall-clock time of the end; RFC 3339.
     pub until: String,
@@ -150,6 +151,9 @@ pub struct Blocker {
     /// The number of further holders.
     #[serde(default)]
     pub others: u64,
+    /// Whether the grant or the freeze started during the wait. Something else was in the way before.
+    #[serde(default)]
+    pub started_later: bool,
 }
 
 /// Response of `GET /v1/history/{name}`: one page of the current and past grants of a lock, the

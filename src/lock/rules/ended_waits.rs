@@ -126,6 +126,7 @@ impl Machine {
             owner: grant.map(|grant| grant.owner.clone()),
             metadata: grant.map_or_else(Metadata::default, |grant| grant.metadata.clone()),
             token: grant.map(|grant| grant.token),
+            since_wall_ms: grant.map(|grant| grant.granted_wall_ms),
         })
     }
 
@@ -162,11 +163,19 @@ impl Machine {
             owner: Some(first.owner.clone()),
             metadata: first.metadata.clone(),
             token: None,
+            since_wall_ms: None,
         })
     }
 }
 
 fn held_by(kind: BlockerKind, name: &LockName, holder: Holder) -> Blocker {
-    let Holder { owner, metadata, token, .. } = holder;
-    Blocker { kind, name: name.clone(), owner: Some(owner), metadata, token: Some(token) }
+    let Holder { owner, metadata, token, since_wall_ms, .. } = holder;
+    Blocker {
+        kind,
+        name: name.clone(),
+        owner: Some(owner),
+        metadata,
+        token: Some(token),
+        since_wall_ms: Some(since_wall_ms),
+    }
 }

@@ -8,7 +8,7 @@ use crate::types::ids::{LockName, Metadata, Owner, Reason, Token};
 use crate::types::outcome::EndReason;
 use crate::types::time::LeaseTime;
 
-// The stored waits depend on these numbers, so changing one requires a feature level.
+// The stored waits depend on these numbers, except the last, so a change requires a feature level.
 
 /// What a wait and each of its blockers count towards the limits on bytes, apart from their text.
 const FIXED_BYTES: usize = 160;
@@ -17,6 +17,12 @@ const PAUSE_MS_MAX: u64 = 60_000;
 /// A wait outranks brief ones for this many times its own length. For a wait of a minute, that is a
 /// night.
 const RETENTION_PER_WAITED_MS: u64 = 1_000;
+/// The limit of that time, three days. Otherwise a wait of an hour would outrank newer ones of ten
+/// minutes for a month.
+const RETENTION_MS_MAX: u64 = 3 * 86_400_000;
+/// The wall clock is read once per log entry, and differs among leaders. A grant that seems to have
+/// started less than this after a wait may have preceded it.
+const WALL_CLOCK_TOLERANCE_MS: u64 = 100;
 
 /// A wait for one lock that ended without a grant. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +40,7 @@ pub struct PastWait {
     /// The time in the queue, in lease time.
     pub waited_ms: u64,
     /// From the first request to the end. It exceeds `waited_ms` by the pauses between requests.
+    /// It is lease time, which stops without a quorum, because a waiter stores no wall-clock time.
     pub elapsed_ms: u64,
     /// The number of requests that left the queue.
     pub requests: u64,
@@ -66,6 +73,8 @@ pub struct Blocker {
     pub metadata: Metadata,
     /// The fencing token of the grant or the freeze.
     pub token: Option<Token>,
+    /// Wall clock of the leader at the start of the grant or the freeze; for display.
+    pub since_wall_ms: Option<u64>,
 }
 
 /// The kind of a [`Blocker`]. Persisted: append variants, never reorder them.
@@ -87,6 +96,14 @@ pub enum BlockerKind {
 }
 
 impl PastWait {
+    /// Whether a blocker's grant or freeze started during the wait, and so explains only its end.
+    pub fn started_before(&self, blocker: &Blocker) -> bool {
+        blocker.since_wall_ms.is_some_and(|since_wall_ms| {
+            let blocked_ms = self.ended_wall_ms.saturating_sub(since_wall_ms);
+            blocked_ms.saturating_add(WALL_CLOCK_TOLERANCE_MS) < self.waited_ms
+        })
+    }
+
     /// Whether this is the same client as in an earlier wait for the lock, behind the same owners.
     /// A client waits in several requests if it retries after a timeout or an outage.
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
@@ -117,8 +134,8 @@ impl PastWait {
     /// Returns the rank by which waits are evicted, the lowest first. It grows with the time of the
     /// end, and much faster with the length of the wait.
     pub(crate) fn retention(&self) -> u64 {
-        let ended_ms = self.ended_at.ms_since(LeaseTime(0));
-        ended_ms.saturating_add(self.waited_ms.saturating_mul(RETENTION_PER_WAITED_MS))
+        let bonus_ms = self.waited_ms.saturating_mul(RETENTION_PER_WAITED_MS).min(RETENTION_MS_MAX);
+        self.ended_at.ms_since(LeaseTime(0)).saturating_add(bonus_ms)
     }
 
     /// Returns what the wait counts towards the limits on bytes.
@@ -140,4 +157,43 @@ impl Blocker {
 fn bytes_of(texts: [&str; 3], metadata: &Metadata) -> usize {
     let fixed = FIXED_BYTES.saturating_add(metadata.bytes());
     texts.iter().map(|text| text.len()).fold(fixed, usize::saturating_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_grant_from_during_the_wait_started_later() {
+        let name = LockName::new("db").expect("the name is valid");
+        let wait = PastWait {
+            name: name.clone(),
+            owner: Owner::new("job").expect("the owner is valid"),
+            metadata: Metadata::default(),
+            build: None,
+            has_other_locks: false,
+            waited_ms: 4_000,
+            elapsed_ms: 4_000,
+            requests: 1,
+            ended_at: LeaseTime(0),
+            ended_wall_ms: 14_000,
+            end_reason: EndReason::WaitTimeout,
+            reason: None,
+            blockers: Vec::new(),
+            omitted: 0,
+        };
+
+        let starts = [None, Some(0), Some(10_002), Some(13_600), Some(15_000)];
+        let started_later = starts.map(|since_wall_ms| {
+            wait.started_before(&Blocker {
+                kind: BlockerKind::LockDelay,
+                name: name.clone(),
+                owner: None,
+                metadata: Metadata::default(),
+                token: None,
+                since_wall_ms,
+            })
+        });
+        assert_eq!(started_later, [false, false, false, true, true]);
+    }
 }

@@ -26,6 +26,8 @@ fn history_shows_who_gave_up_and_what_blocked_them() {
     let timeline = shell.run_expecting(0, "oarlock history night/web --timeline");
     assert_contains(&timeline, "1 gave up, first-job after ");
 
+    assert_contains(&shell.run_expecting(0, "oarlock history night 2>&1"), "history night/`");
+
     // Scripts that list grants see no waits among them.
     assert_eq!(shell.run_expecting(0, "oarlock history night/web").lines().count(), 2);
     let history = shell.json("history night/web");

@@ -336,9 +336,9 @@ fn retention() -> Vec<Limit> {
         limit("Archived locks with further grants", count(limits::DETAILED_LOCKS_MAX)).note("The largest prefix loses those of its oldest lock."),
         limit("Archived grants of one lock", count(limits::ARCHIVED_PER_LOCK_MAX)),
         limit("Size of the archived grants of one lock", bytes(limits::ARCHIVED_BYTES_PER_LOCK_MAX)).note("The last run and the last success always stay."),
-        limit("Waits of one lock that ended without a grant", count(limits::WAITS_PER_LOCK_MAX)).note("A short wait among the older half is only counted."),
+        limit("Waits of one lock that ended without a grant", count(limits::WAITS_PER_LOCK_MAX)).note("A short or old wait is only counted."),
         limit("Size of those waits of one lock", bytes(limits::WAITS_BYTES_PER_LOCK_MAX)),
-        limit("Size of those waits of all locks", bytes(limits::WAITS_BYTES_MAX)).note("The largest prefix loses a lock whose waits are short or old."),
+        limit("Size of those waits of all locks", bytes(limits::WAITS_BYTES_MAX)).note("A lock whose waits are short or old loses them, first under a prefix that has more than 25 % of this size."),
         limit(
             "Recent events that a node retains for [watches](../api/endpoints.md#stream-lock-events)",
             count(Options::default().events_kept_max),

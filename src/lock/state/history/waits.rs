@@ -8,8 +8,10 @@
 //!
 //! - A wait that [continues](PastWait::continues) an earlier one is added to its entry.
 //! - Evictions follow the [retention](PastWait::retention), which favours long waits over recent ones.
-//!   A full row evicts from its older half, so it always has the latest waits too. If all rows
-//!   together are full, the largest prefix loses a lock, as in the archive.
+//!   Only the latest wait of a row is exempt. If all rows together are full, the lock with the lowest
+//!   retention loses its row.
+//! - A prefix that has more than 25 % of the limit loses its own rows first. Otherwise one team could
+//!   displace all others with long waits for many names.
 
 use alloc::vec::Vec;
 
@@ -25,8 +27,8 @@ use crate::types::past_wait::PastWait;
 /// What a row counts towards the limits on bytes, apart from its waits. Evictions depend on this
 /// number and the next.
 const FIXED_BYTES_PER_LOCK: usize = 192;
-/// In the size of its prefix, a lock counts once for each started multiple of these bytes.
-const BYTES_PER_UNIT_OF_SIZE: usize = 1_024;
+/// The limit for all rows has this many shares. A prefix with more than one share is evicted first.
+const SHARES: usize = 4;
 
 /// The ended waits of all locks.
 #[derive(Debug, Clone, Default)]
@@ -64,8 +66,9 @@ impl EndedWaits {
         row.trim(limits.waits_per_lock_max);
         self.insert(name, row);
 
+        let share = u32::try_from(limits.waits_bytes_max / SHARES).unwrap_or(u32::MAX);
         while self.bytes > limits.waits_bytes_max
-            && let Some(victim) = self.locks.victim().cloned()
+            && let Some(victim) = self.locks.victim_with_share(share).cloned()
         {
             self.remove(&victim);
             dirty.deleted(RowKey::Waits(victim));
@@ -78,7 +81,7 @@ impl EndedWaits {
 
         // The tree only compares ages, so a retention can take the place of a token.
         let age = Token(row.0.iter().map(PastWait::retention).max().unwrap_or(0));
-        let size = u32::try_from(bytes.div_ceil(BYTES_PER_UNIT_OF_SIZE)).unwrap_or(u32::MAX);
+        let size = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.locks.insert(name, Rank { size, age }, row);
     }
 
@@ -130,8 +133,8 @@ impl WaitsRow {
     /// Evicts waits until the row is within its limits. The next wait counts each evicted one.
     fn trim(&mut self, waits_max: usize) {
         while self.0.len() > waits_max || self.bytes() > WAITS_BYTES_PER_LOCK_MAX {
-            let older_half = self.0.iter().enumerate().take(self.0.len() / 2);
-            let Some((index, _)) = older_half.min_by_key(|(_, wait)| wait.retention()) else {
+            let earlier = self.0.iter().enumerate().take(self.0.len().saturating_sub(1));
+            let Some((index, _)) = earlier.min_by_key(|(_, wait)| wait.retention()) else {
                 return;
             };
 

@@ -156,7 +156,7 @@ fn row_of_ended_waits_has_fixed_bytes() {
     let machine = after(&["0 acquire a id=1", "0 acquire a id=2 wait=1s", "1000 advance"]);
     let (key, row) = machine.rows().last().expect("the state has rows");
     let wait = "016108636c69656e742d32000000fbe803fbe80301fc40420f00fa0500";
-    let blocker = "000001610108636c69656e742d31000101";
+    let blocker = "000001610108636c69656e742d3100010101fa";
     assert_eq!((hex(&key), hex(&row)), ("1e0161".to_owned(), format!("011401{wait}01{blocker}00")));
 }
 

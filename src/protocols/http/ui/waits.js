@@ -27,7 +27,7 @@ function describeBlocker(blocker) {
 /** Renders one paragraph for each thing that was in the way of a wait. */
 export function blockersOf({ lock, blocked_by: blockers, multi_lock: isMultiLock }) {
   if (!blockers.length) return isMultiLock && make('p', '', 'Blocked at another lock of its request');
-  return blockers.map((it) => make('p', '', 'Blocked ', it.lock !== lock && ['at ', lockLink(it.lock), ' '], 'by ', describeBlocker(it)));
+  return blockers.map((it) => make('p', '', 'Blocked ', it.lock !== lock && ['at ', lockLink(it.lock), ' '], it.started_later && 'at the end ', 'by ', describeBlocker(it)));
 }
 
 /** Returns the number of requests that these waits stand for. */

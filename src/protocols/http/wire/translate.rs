@@ -288,12 +288,12 @@ pub(crate) fn past_wait(wait: &PastWait) -> wire::PastWait {
         how: labels::lease_end(wait.end_reason).to_owned(),
         reason: wait.reason.as_ref().map(ToString::to_string),
         multi_lock: wait.has_other_locks,
-        blocked_by: wait.blockers.iter().map(blocker).collect(),
+        blocked_by: wait.blockers.iter().map(|it| blocker(it, wait)).collect(),
         omitted: wait.omitted,
     }
 }
 
-fn blocker(blocker: &Blocker) -> wire::Blocker {
+fn blocker(blocker: &Blocker, wait: &PastWait) -> wire::Blocker {
     let (frozen, others) = match &blocker.kind {
         BlockerKind::Freeze(name) => (Some(name.to_string()), 0),
         BlockerKind::Holder { others } => (None, *others),
@@ -307,6 +307,7 @@ fn blocker(blocker: &Blocker) -> wire::Blocker {
         metadata: metadata(&blocker.metadata),
         token: blocker.token.map(|token| token.0),
         others,
+        started_later: wait.started_before(blocker),
     }
 }
 

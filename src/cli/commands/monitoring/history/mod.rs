@@ -16,7 +16,7 @@ use clap::Args;
 use jiff::Timestamp;
 use oarlock_client::wire::{History, Metadata, PastGrant, who};
 
-use self::selection::Selection;
+use self::selection::{Selection, suggest_prefix};
 use self::table::{Entries, RowFormat};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::parsers::freeze_scope;
@@ -94,6 +94,7 @@ pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(
     }
 
     let page = selection.page(&client, args.before).await?;
+    let is_empty = page.grants.is_empty() && page.waits.is_empty() && args.before.is_none();
     if globals.is_json() || (globals.screen().is_none() && args.since.is_none()) {
         print_for_scripts(globals, &page);
     } else if args.before.is_some() {
@@ -103,6 +104,10 @@ pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(
         print_table(globals, &selection, &entries);
     } else {
         print_table(globals, &selection, &selection.entries(&client, Some(page)).await?);
+    }
+
+    if is_empty && !globals.is_json() {
+        suggest_prefix(&client, name).await;
     }
     Ok(())
 }

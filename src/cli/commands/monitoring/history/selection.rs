@@ -11,6 +11,7 @@ use oarlock_client::{Client, ClientError};
 use crate::cli::commands::freezes::scope::{blocks, overlaps};
 use crate::cli::commands::monitoring::history::table::Entries;
 use crate::cli::commands::monitoring::history::waits::OVERRIDE_KEY;
+use crate::cli::note;
 use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::time_format::Clock;
 
@@ -143,5 +144,16 @@ impl Selection<'_> {
         } else {
             blocks(frozen, except, metadata, self.name)
         }
+    }
+}
+
+/// Suggests `deploy/` for a lock `deploy` that has no history, if the locks under it have some.
+pub(super) async fn suggest_prefix(client: &Client, name: &str) {
+    // The hint is optional, and the caller may lack the permission to read the prefix.
+    let prefix = format!("{name}/");
+    if let Ok(recent) = client.recent_grants(&prefix).await
+        && !(recent.grants.is_empty() && recent.waits.is_empty())
+    {
+        note(&format!("oarlock: for the locks under {name}, use `oarlock history {prefix}`"));
     }
 }

@@ -13,7 +13,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::scope::blocks;
-use crate::cli::commands::monitoring::history::{failure, waits};
+use crate::cli::commands::monitoring::history::{failure, selection, waits};
 use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::{escape_line, partial_view_note};
 use crate::cli::output::rejection::reason_suffix;
@@ -92,6 +92,11 @@ pub(crate) async fn show(
         timeline.draw(name, ms(range_max), width) + &partial_view_note(&recent.only)
     };
     globals.draw(&recent, |recent, screen| paint_chart(&draw_chart(recent), screen), draw_chart);
+
+    let is_empty = recent.grants.is_empty() && recent.waits.is_empty();
+    if is_empty && !name.ends_with('/') && !globals.is_json() {
+        selection::suggest_prefix(&client, name).await;
+    }
     Ok(())
 }
 

@@ -41,7 +41,8 @@ pub(super) fn describe_blockers(wait: &PastWait, display_name: DisplayName<'_>) 
     for blocker in &wait.blocked_by {
         let place =
             if blocker.lock == wait.lock { String::new() } else { format!("at {} ", blocker.lock) };
-        parts.push(format!("{place}by {}", describe_blocker(blocker, display_name)));
+        let time = if blocker.started_later { "at the end " } else { "" };
+        parts.push(format!("{place}{time}by {}", describe_blocker(blocker, display_name)));
     }
     Some(format!("blocked {}", parts.join(", and ")))
 }

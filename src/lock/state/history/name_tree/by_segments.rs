@@ -17,6 +17,8 @@
 //! Eviction starts at the empty prefix, and enters the largest group until that is one of loose
 //! names. The oldest of them is the *victim*. Among groups of equal size, the one with the older
 //! victim loses, then the plain names, then the single ones, and then the lowest prefix.
+//!
+//! The ended waits use a variant that enters a group only if it exceeds a given size.
 
 use core::cmp::Reverse;
 
@@ -38,7 +40,8 @@ pub(in crate::state::history) struct Rank {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) len: u32,
-    size: u32,
+    /// All names as one group, whose victim is the oldest.
+    all: Group,
     plain: Group,
     single: Group,
     largest_prefix: Group,
@@ -93,6 +96,24 @@ impl<T> NameTree<T> {
         self.victim_below(self.root?)
     }
 
+    /// Like [`Self::victim`], but groups up to the size `share` do not compete by size. At the first
+    /// prefix that has no larger group, the victim is the oldest of all names under that prefix.
+    pub(in crate::state::history) fn victim_with_share(&self, share: u32) -> Option<&LockName> {
+        // The path to this name leads through the largest group of each prefix.
+        let victim = self.victim()?;
+        let mut node = self.root?;
+        let mut prefix_len = None;
+        while let Some(fork) = self.fork_at(node) {
+            let is_highest_of_prefix = prefix_len != Some(fork.position.prefix_len);
+            if is_highest_of_prefix && fork.summary.largest_group().size <= share {
+                return Some(&self.leaves.get(fork.summary.all.victim)?.name);
+            }
+            prefix_len = Some(fork.position.prefix_len);
+            node = fork.side_of(victim.as_str());
+        }
+        Some(victim)
+    }
+
     fn victim_below(&self, node: Node) -> Option<&LockName> {
         let leaf_id = match node {
             Node::Leaf(leaf_id) => leaf_id,
@@ -130,7 +151,7 @@ impl<T> NameTree<T> {
             while inner.position.prefix_len == prefix.position.prefix_len {
                 inner = self.fork_at(inner.side_of(new))?;
             }
-            if !prefix.summary.has_none_above(inner.summary.size) {
+            if !prefix.summary.has_none_above(inner.summary.all.size) {
                 return None;
             }
             prefix = inner;
@@ -152,7 +173,7 @@ impl<T> NameTree<T> {
         let high = self.summary_under(fork, fork.high).unwrap_or_default();
         Summary {
             len: low.len.saturating_add(high.len),
-            size: low.size.saturating_add(high.size),
+            all: low.all.join(high.all),
             plain: low.plain.join(high.plain),
             single: low.single.join(high.single),
             largest_prefix: low.largest_prefix.or_larger(high.largest_prefix),
@@ -168,7 +189,7 @@ impl<T> NameTree<T> {
                 let leaf = self.leaves.get(leaf_id)?;
                 let Rank { size, age } = leaf.rank;
                 let group = Group { size, victim: leaf_id, victim_age: age };
-                let summary = Summary { len: 1, size, ..Summary::default() };
+                let summary = Summary { len: 1, all: group, ..Summary::default() };
                 if leaf.folder_len == parent.position.prefix_len {
                     return Some(Summary { plain: group, ..summary });
                 }
@@ -183,7 +204,7 @@ impl<T> NameTree<T> {
         }
 
         // These names share a further segment, so they are one group.
-        let largest_prefix = Group { size: fork.summary.size, ..fork.summary.largest_group() };
+        let largest_prefix = Group { size: fork.summary.all.size, ..fork.summary.largest_group() };
         Some(Summary {
             plain: Group::default(),
             single: Group::default(),

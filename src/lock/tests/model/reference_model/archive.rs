@@ -242,13 +242,31 @@ fn oldest<'a>(entries: &[Entry<'a>]) -> Entry<'a> {
 }
 
 /// Chooses the entry to evict: the oldest of the largest group, at every depth.
-pub(super) fn victim<'a>(entries: &[Entry<'a>], prefix: &str) -> Entry<'a> {
+fn victim<'a>(entries: &[Entry<'a>], prefix: &str) -> Entry<'a> {
     let candidates = groups(entries, prefix).into_iter().map(|(group, members)| match group {
         Group::Prefix(next) => (size(&members), victim(&members, &next)),
         Group::Plain | Group::Single => (size(&members), oldest(&members)),
     });
     let largest = candidates.min_by_key(|(size, victim)| (Reverse(*size), victim.age));
     largest.expect("there is an entry").1
+}
+
+/// Chooses like [`victim`], but takes the oldest entry of the first prefix whose largest group is
+/// within the share.
+pub(super) fn victim_with_share<'a>(
+    entries: &[Entry<'a>],
+    prefix: &str,
+    share: usize,
+) -> Entry<'a> {
+    let largest = group_of(entries, victim(entries, prefix).name, prefix);
+    let members = groups(entries, prefix).remove(&largest).expect("the victim is in its group");
+    if size(&members) <= share {
+        return oldest(entries);
+    }
+    match largest {
+        Group::Prefix(next) => victim_with_share(&members, &next, share),
+        Group::Plain | Group::Single => oldest(&members),
+    }
 }
 
 /// Returns the prefix and the oldest entry of the loose names that a new name would join, if its

@@ -6,7 +6,7 @@ use oarlock_core::outcome::EndReason;
 use oarlock_core::past_wait::{Blocker, BlockerKind, PastWait};
 
 use super::ReferenceModel;
-use super::archive::{Entry, victim};
+use super::archive::{Entry, victim_with_share};
 use super::lease::Lease;
 
 impl ReferenceModel {
@@ -61,7 +61,15 @@ impl ReferenceModel {
         let held_by = |kind, lease: &Lease| {
             let holder = self.describe_holder(lease);
             let (owner, token) = (Some(holder.owner), Some(holder.token));
-            Blocker { kind, name: name.clone(), owner, metadata: holder.metadata, token }
+            let since_wall_ms = Some(holder.since_wall_ms);
+            Blocker {
+                kind,
+                name: name.clone(),
+                owner,
+                metadata: holder.metadata,
+                token,
+                since_wall_ms,
+            }
         };
 
         let mut blockers = Vec::new();
@@ -99,6 +107,7 @@ impl ReferenceModel {
             name: name.clone(),
             owner: last.as_ref().map(|grant| grant.owner.clone()),
             token: last.as_ref().map(|grant| grant.token),
+            since_wall_ms: last.as_ref().map(|grant| grant.granted_wall_ms),
             metadata: last.map_or_default(|grant| grant.metadata),
         }
     }
@@ -111,6 +120,7 @@ impl ReferenceModel {
             owner: Some(first.owner.clone()),
             metadata: first.metadata.clone(),
             token: None,
+            since_wall_ms: None,
         })
     }
 
@@ -131,8 +141,8 @@ impl ReferenceModel {
         while row.len() > 1 && (row.len() > self.limits.waits_per_lock_max || bytes(&row) > 65_536)
         {
             self.reach("evicted a wait");
-            let index = (0..row.len() / 2).min_by_key(|index| retention(&row[*index]));
-            let index = index.expect("the row has an older half");
+            let index = (0..row.len() - 1).min_by_key(|index| retention(&row[*index]));
+            let index = index.expect("the row has two waits");
             let evicted = row.remove(index);
             row[index].omitted += evicted.omitted + evicted.requests;
         }
@@ -143,9 +153,10 @@ impl ReferenceModel {
             self.reach("evicted the waits of a lock");
             let entries = self.waits.iter().map(|(name, row)| {
                 let age = Token(row.iter().map(retention).max().expect("no row is empty"));
-                Entry { name, size: bytes(row).div_ceil(1_024), age }
+                Entry { name, size: bytes(row), age }
             });
-            let name = victim(&entries.collect::<Vec<_>>(), "").name.clone();
+            let share = self.limits.waits_bytes_max / 4;
+            let name = victim_with_share(&entries.collect::<Vec<_>>(), "", share).name.clone();
             self.waits.remove(&name);
         }
     }
@@ -167,7 +178,7 @@ fn is_continued_by(earlier: &PastWait, wait: &PastWait) -> bool {
 }
 
 fn retention(wait: &PastWait) -> u64 {
-    wait.ended_at.0 / 1_000 + 1_000 * wait.waited_ms
+    wait.ended_at.0 / 1_000 + (1_000 * wait.waited_ms).min(259_200_000)
 }
 
 /// Returns what a row counts: its texts, 192 bytes, and 160 for each wait and each blocker.
