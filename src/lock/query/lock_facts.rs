@@ -34,11 +34,12 @@ impl Machine {
         index: &mut OverviewIndex,
         range: &NameRange,
         start: &str,
+        includes_runs: bool,
     ) -> (Arc<BlockSummary>, usize) {
-        let (mut block, effort) = self.summarize_block(index, range, start);
+        let (mut block, effort) = self.summarize_block(index, range, start, includes_runs);
         block.shrink_to_fit();
         let block = Arc::new(block);
-        index.blocks.insert(start.into(), &block);
+        index.blocks_mut(includes_runs).insert(start.into(), &block);
         (block, effort)
     }
 
@@ -47,14 +48,16 @@ impl Machine {
         index: &OverviewIndex,
         range: &NameRange,
         start: &str,
+        includes_runs: bool,
     ) -> (BlockSummary, usize) {
-        let starts = index.blocks.iter_from(start).map(|(other, _)| other);
+        let runs = includes_runs.then_some(&index.runs);
+        let starts = index.blocks(includes_runs).iter_from(start).map(|(other, _)| other);
         let mut later_starts = starts.filter(|other| other.as_str() != start).peekable();
         let mut block = BlockSummary::default();
         let mut effort = 1_usize;
         let mut len_max = BLOCK_LOCKS;
 
-        for (len, known) in self.known_locks(range, start, Some(&index.runs)).enumerate() {
+        for (len, known) in self.known_locks(range, start, runs).enumerate() {
             let name = known.name.as_str();
             if let Some(next_start) = later_starts.next_if(|other| other.as_str() <= name) {
                 if len >= BLOCK_LOCKS_MIN {

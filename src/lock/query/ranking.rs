@@ -63,7 +63,8 @@ impl OverviewParams {
 
     /// Whether the last run can affect the listing of a lock that has a holder or a waiter.
     pub(super) fn depends_on_runs_of_used_locks(&self) -> bool {
-        self.state == Some(StateFilter::Failed) || self.order.column == SortColumn::LastRun
+        self.includes_runs
+            && (self.state == Some(StateFilter::Failed) || self.order.column == SortColumn::LastRun)
     }
 
     fn position_of(&self, name: &LockName, facts: &LockFacts) -> Position {

@@ -206,8 +206,9 @@ impl Machine {
 
     /// Counts the adjacent blocks from `first` on, or builds the first one if the index has none.
     fn count_blocks(&self, selection: &mut Selection, index: &mut OverviewIndex, first: &SmolStr) {
+        let includes_runs = selection.ranking.params.includes_runs;
         let mut next_start = first;
-        for (start, block) in index.blocks.iter_from(first) {
+        for (start, block) in index.blocks(includes_runs).iter_from(first) {
             let Some(end) = &block.end else { break };
             if start != next_start || !selection.range.contains(end) || selection.effort_left == 0 {
                 break;
@@ -221,7 +222,7 @@ impl Machine {
             return;
         }
 
-        let (block, effort) = self.build_block(index, &selection.range, first);
+        let (block, effort) = self.build_block(index, &selection.range, first, includes_runs);
         self.count_block(selection, &block);
         selection.spend(effort);
         selection.tasks.extend(block.end.clone().map(Task::CountBlocks));

@@ -428,3 +428,26 @@ fn overview_index_spares_later_queries_the_unrelated_locks() {
         }
     }
 }
+
+#[test]
+fn overview_without_runs_reads_no_history() {
+    // No lock is in the table. Half of the past ones are in the ring, and half in the archive.
+    let mut cluster = Cluster::new(1, &Limits { history_max: 2_048, ..Limits::default() });
+    for number in 0..4_000 {
+        let lease_id = cluster.start_job(&format!("redis/0/{number}"), LeaseLifetime::Forever);
+        cluster.apply(Operation::Release { lease_id }.into());
+    }
+
+    let ranges = [NameRange::Prefix("redis/0/".to_owned())];
+    let params = OverviewParams { state: Some(StateFilter::InUse), ..OverviewParams::default() };
+    let count_keys = || {
+        let (found, calls) = overview(&cluster.machine, &ranges, &params, 10);
+        (found.counts.match_count, calls)
+    };
+    assert_eq!(count_keys(), (0, 1));
+
+    // A query with runs adds the ring to the index.
+    let with_runs = OverviewParams { includes_runs: true, ..OverviewParams::default() };
+    assert_eq!(overview(&cluster.machine, &ranges, &with_runs, 500).0.counts.match_count, 4_000);
+    assert_eq!(count_keys(), (0, 1));
+}

@@ -16,9 +16,13 @@
 //! ```
 //!
 //! A query adds up the [`BlockSummary`] of each block, and visits locks only where a block is missing
-//! or may contribute to the page. The first query of a prefix thus reads all its locks, and a later
-//! one reads those next to a change. If changes pile up because the queries have stopped, the index
-//! is discarded, and costs nothing until the next query.
+//! or may contribute to the page. The first query of a prefix thus reads all its locks. A later one
+//! reads a block of about 64 for each changed name, so the index saves little once the changes
+//! between two queries outnumber the blocks. If changes pile up because the queries have stopped,
+//! the index is discarded, and costs nothing until the next query.
+//!
+//! A query without runs, such as `DBSIZE`, has separate blocks that cover only the lock table. The
+//! history may know far more locks than the table, for example every deleted Redis key.
 //!
 //! The index is local to a node. It is in no row, and no rule reads it.
 
@@ -68,18 +72,29 @@ impl LazyOverviewIndex {
 
 /// The last runs in the ring by lock name, and the summaries of blocks of adjacent names.
 ///
-/// Each block agrees with the lock table, the archive and `runs`, unless one of its names is in
-/// `changed`.
+/// Each block agrees with its sources, unless one of its names is in `changed`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OverviewIndex {
     /// Lets a paused query detect that the index has been replaced, for example by a snapshot.
     pub(crate) identity: Arc<()>,
     pub(crate) runs: RingRuns,
-    pub(crate) blocks: Blocks,
+    /// Summarizes only the lock table.
+    table_blocks: Blocks,
+    /// Summarizes the lock table, the archive and `runs`.
+    run_blocks: Blocks,
     changed: ChangedNames,
 }
 
 impl OverviewIndex {
+    /// Returns the blocks for queries with or without runs.
+    pub(crate) fn blocks(&self, includes_runs: bool) -> &Blocks {
+        if includes_runs { &self.run_blocks } else { &self.table_blocks }
+    }
+
+    pub(crate) fn blocks_mut(&mut self, includes_runs: bool) -> &mut Blocks {
+        if includes_runs { &mut self.run_blocks } else { &mut self.table_blocks }
+    }
+
     pub(crate) fn pending_change_count(&self) -> usize {
         self.changed.len()
     }
@@ -88,12 +103,13 @@ impl OverviewIndex {
     pub(crate) fn apply_changes(&mut self, history: &EndedGrants, at_most: usize) {
         for _ in 0..at_most {
             let Some(name) = self.changed.pop() else { return };
-            match name.frozen() {
-                Some("/") => self.blocks.remove_under(""),
-                Some(covered) => self.blocks.remove_under(covered),
-                None => {
-                    self.runs.remove_if_evicted(&name, history);
-                    self.blocks.remove_at(name.as_str());
+            // A freeze has no runs, so this does nothing for its name.
+            self.runs.remove_if_evicted(&name, history);
+            for blocks in [&mut self.table_blocks, &mut self.run_blocks] {
+                match name.frozen() {
+                    Some("/") => blocks.remove_under(""),
+                    Some(covered) => blocks.remove_under(covered),
+                    None => blocks.remove_at(name.as_str()),
                 }
             }
         }
@@ -108,7 +124,7 @@ impl OverviewIndex {
         unread: &mut Range<RingPosition>,
         at_most: usize,
     ) -> usize {
-        let on_change = |name: &LockName| self.blocks.remove_at(name.as_str());
+        let on_change = |name: &LockName| self.run_blocks.remove_at(name.as_str());
         self.runs.read(history, prefix, unread, at_most, on_change)
     }
 }
