@@ -82,6 +82,36 @@ pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, ValidationE
     LockName::new(&[prefix, &segments.join("/")].concat())
 }
 
+/// Returns one or two sorted prefixes that do not overlap. [`from_key`] maps each key that begins
+/// with `start` to a name with one of them.
+///
+/// The rest of a key decides whether its start is escaped: `ä:1` keeps its text, but `ä:%` becomes
+/// `%C3%A4:%25`.
+pub(crate) fn prefixes_of_keys(prefix: &str, start: &[u8]) -> Vec<String> {
+    // A prefix can appear in an error message, so it must have no control characters.
+    let text = start.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let plain = [prefix, text.split(char::is_control).next().unwrap_or_default()].concat();
+
+    let mut segments = start.split(|byte| *byte == b'/');
+    let mut last = segments.next_back().unwrap_or_default();
+    let mut escaped = prefix.to_owned();
+    for segment in segments {
+        escaped.push_str(&escape_segment(segment));
+        escaped.push('/');
+    }
+
+    // The last segment may continue, and its final length decides whether its dots are escaped.
+    if last.len() <= 2 {
+        last = last.split(|byte| *byte == b'.').next().unwrap_or_default();
+    }
+    if !last.is_empty() {
+        escaped.push_str(&escape_segment(last));
+    }
+
+    let (lower, higher) = if plain < escaped { (plain, escaped) } else { (escaped, plain) };
+    if higher.starts_with(&lower) { vec![lower] } else { vec![lower, higher] }
+}
+
 /// Joins `parts` into a lock name under `prefix`, which must end in a slash. Each part becomes
 /// exactly one segment, so slashes within a part are escaped too.
 pub(crate) fn from_parts(prefix: &str, parts: &[&str]) -> Result<LockName, ValidationError> {

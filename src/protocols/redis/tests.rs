@@ -170,6 +170,19 @@ async fn key_is_visible_as_native_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pattern_with_non_ascii_start_finds_plain_and_escaped_keys() {
+    let node = node();
+    let mut client = node.connect();
+    for key in ["ä:1", "ä:%", "ö:1"] {
+        assert_eq!(client.call(&["set", key, "1"]).await, "+OK");
+    }
+
+    let found = "*2\r\n$4\r\nä:%\r\n$4\r\nä:1\r\n";
+    client.assert_replies("keys ä:*\r\n", found).await;
+    client.assert_replies("scan 0 match ä:*\r\n", &format!("*2\r\n$1\r\n0\r\n{found}")).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn owner_from_another_protocol_is_escaped_in_replies() {
     use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
     use oarlock_core::ids::{LockName, Metadata, Owner};

@@ -60,6 +60,27 @@ struct Page {
     next: Option<LockName>,
 }
 
+/// Reads the next page of locks under sorted `prefixes` that do not overlap.
+async fn page_under_any(
+    session: &Session,
+    prefixes: &[String],
+    after: Option<&LockName>,
+    type_filter: Option<&Bytes>,
+) -> Result<Page, Reply> {
+    let mut merged = Page { names: Vec::new(), examined: 0, next: None };
+    // A listing is empty if `after` follows its prefix, and ignores an `after` that precedes it.
+    for prefix in prefixes {
+        let part = page(session, prefix, after, type_filter).await?;
+        merged.names.extend(part.names);
+        merged.examined += part.examined;
+        merged.next = part.next;
+        if merged.next.is_some() {
+            break;
+        }
+    }
+    Ok(merged)
+}
+
 /// Reads the next page of locks under `prefix`, optionally only those of one Redis type. `examined`
 /// includes the locks that the filter removed, so that SCAN can bound its work.
 async fn page(
@@ -180,9 +201,10 @@ pub(crate) fn key_of(name: &LockName, prefix: &str) -> Option<Reply> {
     Some(Reply::Bulk(names::to_key(name.as_str().strip_prefix(prefix)?).into()))
 }
 
-/// Returns a prefix of the lock names of all keys that match `pattern`.
-pub(crate) fn narrow_prefix(database: u8, pattern: &[u8]) -> String {
-    [prefix(database), literal_prefix(pattern)].concat()
+/// Returns sorted prefixes that cover the lock names of all keys that match `pattern`.
+pub(crate) fn narrow_prefixes(database: u8, pattern: &[u8]) -> Vec<String> {
+    let literal = pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
+    names::prefixes_of_keys(prefix(database), literal)
 }
 
 /// Handles KEYS. The whole reply is buffered, so the number of matches is limited.
@@ -190,12 +212,12 @@ async fn keys(session: &Session, pattern: &Bytes) -> CommandResult {
     check_search(session, pattern)?;
 
     // Only keys that start with the literal beginning of the pattern have to be read.
-    let prefix = narrow_prefix(session.info.database, pattern);
+    let prefixes = narrow_prefixes(session.info.database, pattern);
     let mut keys = Vec::new();
     let mut after = None;
     loop {
         let type_filter = None;
-        let page = page(session, &prefix, after.as_ref(), type_filter).await?;
+        let page = page_under_any(session, &prefixes, after.as_ref(), type_filter).await?;
         keys.extend(matching_keys(session, page.names, pattern).await?);
         if keys.len() > KEYS_RESULTS_MAX {
             return Err(Reply::Error(format!(
@@ -264,11 +286,11 @@ async fn scan(session: &Session, cursor: &[u8], options: &[Bytes]) -> CommandRes
         after = Some(last_name);
     }
 
-    let prefix = narrow_prefix(session.info.database, &pattern);
+    let prefixes = narrow_prefixes(session.info.database, &pattern);
     let mut keys = Vec::new();
     let mut examined = 0;
     loop {
-        let page = page(session, &prefix, after.as_ref(), type_filter).await?;
+        let page = page_under_any(session, &prefixes, after.as_ref(), type_filter).await?;
         examined += page.examined;
         keys.extend(matching_keys(session, page.names, &pattern).await?);
 
@@ -334,61 +356,42 @@ pub(crate) async fn flush(session: &Session, prefix: &str) -> CommandResult {
     }
 }
 
-/// Returns a literal prefix of `pattern` that the lock name of every matching key starts with, to
-/// narrow the scan.
-///
-/// It stops at the first character that might be escaped in a name, which includes a dot in a segment
-/// of up to two bytes. It also stops at an empty segment, because names encode that as `%`.
-fn literal_prefix(pattern: &[u8]) -> &str {
-    let is_plain = |byte: &&u8| byte.is_ascii_graphic() && !b"*?[\\%".contains(byte);
-    let literal = &pattern[..pattern.iter().take_while(is_plain).count()];
-    let literal = std::str::from_utf8(literal).unwrap_or_default();
-
-    let mut segment_start = 0;
-    for segment in literal.split('/') {
-        if segment.is_empty() {
-            return &literal[..segment_start];
-        }
-        if let Some(dot) = segment.find('.').filter(|_| segment.len() <= 2) {
-            return &literal[..segment_start + dot];
-        }
-        segment_start += segment.len() + 1;
-    }
-    literal
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn literal_prefix_stops_before_escaped_characters() {
-        assert_eq!(literal_prefix(b"gitops:lock:*"), "gitops:lock:");
-        assert_eq!(literal_prefix(b"lock.a.*"), "lock.a.");
-        assert_eq!(literal_prefix(b"{user@eu}|1 *"), "{user@eu}|1");
-        assert_eq!(literal_prefix(b"app/a.*"), "app/a");
-        assert_eq!(literal_prefix(b"100%*"), "100");
-        assert_eq!(literal_prefix(b"app/*"), "app/");
-        assert_eq!(literal_prefix(b"app/jobs/n?"), "app/jobs/n");
-        assert_eq!(
-            literal_prefix(b"app//x*"),
-            "app/",
-            "the name of an empty segment has another text"
-        );
-        assert_eq!(literal_prefix(b"/app*"), "");
-        assert_eq!(literal_prefix(b"*"), "");
+    fn literal_start_of_pattern_narrows_to_plain_and_escaped_names() {
+        for (pattern, expected) in [
+            ("*", ""),
+            ("gitops:lock:*", "gitops:lock:"),
+            ("lock.a.*", "lock.a."),
+            ("app/*", "app/"),
+            ("app/a.*", "app/a"),
+            ("app/jobs/n?", "app/jobs/n"),
+            ("100%*", "100%"),
+            ("a\n*", "a"),
+            ("a b*", "a b,a%20b"),
+            ("用户:*", "%E7%94%A8%E6%88%B7:,用户:"),
+            ("/app*", "%/app,/app"),
+        ] {
+            let expected: Vec<_> = expected.split(',').map(|it| [prefix(0), it].concat()).collect();
+            assert_eq!(narrow_prefixes(0, pattern.as_bytes()), expected);
+        }
     }
 
     #[test]
-    fn name_of_key_starts_with_literal_prefix_of_each_of_its_beginnings() {
-        let bytes = b"a./% {";
+    fn name_of_key_has_exactly_one_prefix_of_each_of_its_beginnings() {
+        // The last two bytes are an `ä`.
+        let bytes = b"a./% \xc3\xa4";
         for number in 0..bytes.len().pow(5) {
             let key =
                 [0, 1, 2, 3, 4].map(|place| bytes[number / bytes.len().pow(place) % bytes.len()]);
             let name = names::from_key(prefix(0), &key).expect("the key maps to a name");
             for length in 0..=key.len() {
-                let pattern = [&key[..length], b"*"].concat();
-                assert!(name.as_str().starts_with(&narrow_prefix(0, &pattern)), "{name} {length}");
+                let prefixes = narrow_prefixes(0, &[&key[..length], b"*"].concat());
+                let matches = prefixes.iter().filter(|it| name.as_str().starts_with(it.as_str()));
+                assert_eq!(matches.count(), 1, "{name} {prefixes:?}");
             }
         }
     }

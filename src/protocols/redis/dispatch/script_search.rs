@@ -256,11 +256,14 @@ fn is_match(name: &LockName, prefix: &str, pattern: &[u8], budget: &Budget) -> R
 /// [`FOUND_KEYS_MAX`].
 async fn list(session: &Session, pattern: &Bytes) -> Result<Listing, ServiceError> {
     let service = &session.shared.service;
-    let pattern_prefix = scan::narrow_prefix(session.info.database, pattern);
-    let mut ranges = service.readable_keys(&session.request.caller, &pattern_prefix);
+    let prefixes = scan::narrow_prefixes(session.info.database, pattern);
+    let mut ranges = Vec::new();
+    for prefix in &prefixes {
+        ranges.extend(service.readable_keys(&session.request.caller, prefix));
+    }
     // If the caller may read nothing, the leader's error names the missing permission.
     if ranges.is_empty() {
-        ranges.push(NameRange::Prefix(pattern_prefix));
+        ranges.extend(prefixes.into_iter().map(NameRange::Prefix));
     }
 
     let mut listing = Listing::new();
