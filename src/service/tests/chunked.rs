@@ -2,6 +2,7 @@
 
 use oarlock_core::ids::Token;
 use oarlock_core::query::name_range::NameRange;
+use oarlock_core::query::overview::OverviewParams;
 
 use super::*;
 
@@ -99,4 +100,21 @@ async fn recent_grants_are_bounded_and_read_in_chunks() {
     assert_eq!(since.grants.first(), found.grants.first());
     let one = submit(NameRange::Lock(own(1)), 0).await;
     assert_eq!((one.grants.len(), one.has_more), (3_433, false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn search_fails_after_request_deadline() {
+    let (node, service) = leader();
+    for id in 0..8_000 {
+        let lock = LockName::new(&format!("own/{id}")).expect("the name is valid");
+        node.apply(taken(id, &lock, Mode::Exclusive)).expect("the entry is applied");
+    }
+    let caller = Caller::default();
+    let overview = || service.overview(&caller, "own/", OverviewParams::default());
+
+    // The deadline passes during the first pause between two chunks.
+    let (late, ()) = tokio::join!(biased; overview(), tokio::time::advance(REQUEST_DEADLINE));
+    assert!(matches!(late, Err(ServiceError::Overloaded(_))));
+    let retried = overview().await.expect("the retry succeeds");
+    assert_eq!(retried.body.counts.held_count, 8_000);
 }

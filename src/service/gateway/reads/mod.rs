@@ -23,6 +23,8 @@ use oarlock_core::query::name_range::NameRange;
 use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch, StateFilter};
 use oarlock_core::query::recent_grants::{RecentGrants, RecentSearch};
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
+use oarlock_core::timing::REQUEST_DEADLINE;
+use tokio::time::Instant;
 
 use crate::Service;
 use crate::access::caller::Caller;
@@ -250,7 +252,7 @@ impl Service {
 
         let work = self.work.start(caller, None)?;
         let search = OverviewSearch::new(ranges, params);
-        let body = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
+        let body = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await?;
         Ok(RpcResponse { now: self.replicator.lease_now(), body })
     }
 
@@ -267,7 +269,7 @@ impl Service {
 
         let work = self.work.start(&context.caller, None)?;
         let search = SummarySearch::new(prefix.to_owned(), SUMMARIZED_LOCKS_MAX);
-        Ok(self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_summaries).await)
+        self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_summaries).await
     }
 
     /// Counts the locks under a prefix that are held, waited for or delayed. The count is as recent
@@ -285,24 +287,33 @@ impl Service {
             OverviewParams { state: Some(StateFilter::InUse), ..OverviewParams::default() };
         let search = OverviewSearch::new(vec![NameRange::Prefix(prefix.to_owned())], params);
         let work = self.work.start_over_quota(&context.caller, None);
-        let overview = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
+        let overview =
+            self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await?;
         Ok(overview.counts.match_count)
     }
 
     /// Scans the local state in chunks. The work pool schedules each chunk, and charges it to the
     /// caller.
+    ///
+    /// Fails after [`REQUEST_DEADLINE`]. An overview restarts whenever its index is discarded, so it
+    /// might otherwise never complete on a busy node.
     async fn search<S: Send, T>(
         &self,
         work: &Work<'_>,
         mut search: S,
         chunk_size: usize,
         step: fn(&Machine, &mut S, usize) -> ControlFlow<T>,
-    ) -> T {
+    ) -> Result<T, ServiceError> {
+        let started_at = Instant::now();
         loop {
             let read_chunk =
                 || self.replicator.with_machine(|machine| step(machine, &mut search, chunk_size));
             if let ControlFlow::Break(result) = work.search_chunk(read_chunk).await {
-                return result;
+                return Ok(result);
+            }
+            if started_at.elapsed() >= REQUEST_DEADLINE {
+                let reason = "the search took too long; retry, or use a longer prefix";
+                return Err(ServiceError::Overloaded(reason.to_owned()));
             }
         }
     }
@@ -329,7 +340,8 @@ impl Service {
         let mut merged: Option<RecentGrants> = None;
         for scope in visible_scopes {
             let search = RecentSearch::new(scope, after, grants_max, bytes_max);
-            let grants = self.search(&work, search, GRANTS_PER_CHUNK, Machine::search_recent).await;
+            let grants =
+                self.search(&work, search, GRANTS_PER_CHUNK, Machine::search_recent).await?;
             merged = Some(match merged {
                 Some(merged) => merge(merged, grants),
                 None => grants,

@@ -24,7 +24,7 @@ impl Service {
         let ranges = self.inspectable_ranges(caller, scope)?;
         let search = WaitSearch::new(ranges, since_wall_ms, WAITS_BYTES_MAX);
         let work = self.work.start(caller, None)?;
-        let mut found = self.search(&work, search, GRANTS_PER_CHUNK, Machine::search_waits).await;
+        let mut found = self.search(&work, search, GRANTS_PER_CHUNK, Machine::search_waits).await?;
 
         // A multi-lock request may have been blocked at a lock that the caller may not inspect.
         for wait in found.waits.iter_mut().filter(|wait| wait.has_other_locks) {
