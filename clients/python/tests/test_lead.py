@@ -74,7 +74,7 @@ class Lead(unittest.IsolatedAsyncioTestCase):
                 await may_end.wait()
                 raise ConnectionError("no database")
 
-        leading = asyncio.create_task(self.client.lead("a", work, owner="anna"))
+        leading = asyncio.create_task(self.client.lead("a", work, owner="anna", retry_on=()))
         await self.next_token()
         leading.cancel()
         await self.next_token()
@@ -89,3 +89,39 @@ class Lead(unittest.IsolatedAsyncioTestCase):
             await asyncio.wait_for(self.client.lead("a", None), TEST_TIMEOUT)
         with self.assertRaises(ValueError):
             await asyncio.wait_for(self.client.lead("a", mock.AsyncMock(), ttl=-1), TEST_TIMEOUT)
+        with self.assertRaises(TypeError):
+            leading = self.client.lead("a", mock.AsyncMock(), retry_on=[OSError])
+            await asyncio.wait_for(leading, TEST_TIMEOUT)
+
+    async def test_work_that_cannot_start_raises_after_the_release(self) -> None:
+        async def without_parameter() -> None:
+            pass
+
+        for work, error in (
+            (lambda _: None, TypeError),
+            (without_parameter, TypeError),
+            (mock.Mock(side_effect=KeyError), KeyError),
+        ):
+            with self.subTest(work), self.assertRaises(error):
+                await asyncio.wait_for(self.client.lead("a", work), TEST_TIMEOUT)
+            self.assertEqual(self.cluster.held(), {})
+
+    async def test_error_outside_retry_on_raises_unless_the_lock_was_lost(self) -> None:
+        async def fail_as_expected() -> None:
+            raise KeyError
+
+        async def fail_after_loss() -> None:
+            try:
+                self.cluster.lose("a", "INC-4")
+                await asyncio.Future()
+            finally:
+                raise ConnectionError("transaction aborted")
+
+        async def fail() -> None:
+            raise ConnectionError("no database")
+
+        terms = iter([fail_as_expected, fail_after_loss, fail])
+        leading = self.client.lead("a", lambda _: next(terms)(), retry_on=KeyError)
+        with self.assertLogs("oarlock"), self.assertRaisesRegex(ConnectionError, "no database"):
+            await asyncio.wait_for(leading, TEST_TIMEOUT)
+        self.assertEqual(self.cluster.held(), {})

@@ -249,21 +249,39 @@ class AsyncClient(BaseClient):
         owner: str | None = None,
         metadata: Mapping[str, str] | None = None,
         reason: str | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
     ) -> NoReturn:
         """Runs `work` whenever this process is the leader, until the call is cancelled.
 
         A loss of the lock cancels `work`. Whenever `work` ends, the client releases the lock, and
         campaigns again after a second. Errors of the campaign and of `work` go to the logger
         `oarlock`. Cancelling the call cancels `work`, waits for its end, and releases the lock.
+
+        An error that does not match `retry_on` is raised instead, unless the lock was lost. The
+        call also raises if `work(lock)` itself fails or returns no awaitable.
         """
         check_work(work)
+        # Rejects an invalid `retry_on` now, instead of at the first error.
+        issubclass(Exception, retry_on)
         leadership = self.campaign(
             name, ttl=ttl, owner=owner, metadata=metadata, reason=reason, cancel_on_loss=True
         )
 
-        async def run_term() -> None:
-            async with leadership:
-                await work(leadership)
+        async def run_term() -> Exception | None:
+            loss: AsyncLost | None = None
+            running: Awaitable[object] | None = None
+            try:
+                async with leadership:
+                    loss = leadership.lost
+                    running = _start_work(work, leadership)
+                    await running
+            except Exception as error:
+                cannot_start = loss is not None and running is None
+                # After a loss, any error may be its consequence, such as an aborted transaction.
+                if cannot_start or not (loss or isinstance(error, retry_on)):
+                    return error
+                raise
+            return None
 
         await repeat_terms(name, run_term)
 
@@ -413,6 +431,15 @@ class AsyncNamedHolder:
         """Releases one lock of the holder, or all of them. See `NamedHolder.release`."""
         reply = await _finish(self._client._send(_holders.release(self.name, lock)))
         return _holders.released(reply)
+
+
+def _start_work(
+    work: Callable[[AsyncLock], Awaitable[object]], lock: AsyncLock
+) -> Awaitable[object]:
+    running = work(lock)
+    if not inspect.isawaitable(running):
+        raise TypeError("work returned no awaitable; define it with `async def work(lock)`")
+    return running
 
 
 def _current_task() -> asyncio.Task[Any] | None:

@@ -18,8 +18,14 @@ from ._log import log
 CAMPAIGN_DELAY = 1.0
 
 
-async def repeat_terms(name: str, run_term: Callable[[], Coroutine[Any, Any, None]]) -> NoReturn:
-    """Runs one term after another. A cancellation takes effect when the current term has ended."""
+async def repeat_terms(
+    name: str, run_term: Callable[[], Coroutine[Any, Any, Exception | None]]
+) -> NoReturn:
+    """Runs one term after another. A cancellation takes effect when the current term has ended.
+
+    An error that a term raises is logged. An error that it returns is fatal, and is raised unless
+    the caller has cancelled the loop.
+    """
     while True:
         term = asyncio.create_task(run_term())
         cancellation = None
@@ -31,7 +37,10 @@ async def repeat_terms(name: str, run_term: Callable[[], Coroutine[Any, Any, Non
                 term.cancel()
 
         if not term.cancelled():
-            if (failure := term.exception()) is not None:
+            fatal = term.result() if term.exception() is None else None
+            if fatal is not None and cancellation is None:
+                raise fatal
+            if (failure := term.exception() or fatal) is not None:
                 log.warning("not the leader of `%s` after an error", name, exc_info=failure)
         elif cancellation is None:
             log.warning("not the leader of `%s`, because its work was cancelled", name)
