@@ -1,12 +1,13 @@
 """The workers of the sharding guide.
 
-The rows run two workers with one name and one shard, of which the second is a standby. test_sharding.py runs the
-unchanged programs with different names.
+The rows run two workers with one name and one shard, of which the second is a standby. test_sharding.py runs
+workers with different names and all shards.
 """
 
 from __future__ import annotations
 
 import sys
+import zlib
 
 from harness import postgres
 from harness.host import Host
@@ -34,7 +35,7 @@ async def go_worker(host: Host, name: str, replacements: dict[str, str]) -> list
     for placeholder, replacement in replacements.items():
         code = replace(code, placeholder, replacement)
     _libraries.connect_to_database(host)
-    return [await go.build(f"shards-{len(replacements)}", code), name]
+    return [await go.build(f"shards-{zlib.crc32(code.encode())}", code), name]
 
 
 async def _python_command(host: Host) -> list[str]:
