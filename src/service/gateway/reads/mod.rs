@@ -24,7 +24,7 @@ use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch, St
 use oarlock_core::query::recent_grants::{RecentGrants, RecentSearch};
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
 use oarlock_core::timing::REQUEST_DEADLINE;
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 use crate::Service;
 use crate::access::caller::Caller;
@@ -304,18 +304,20 @@ impl Service {
         chunk_size: usize,
         step: fn(&Machine, &mut S, usize) -> ControlFlow<T>,
     ) -> Result<T, ServiceError> {
-        let started_at = Instant::now();
-        loop {
-            let read_chunk =
-                || self.replicator.with_machine(|machine| step(machine, &mut search, chunk_size));
-            if let ControlFlow::Break(result) = work.search_chunk(read_chunk).await {
-                return Ok(result);
+        let searching = async {
+            loop {
+                let read_chunk = || {
+                    self.replicator.with_machine(|machine| step(machine, &mut search, chunk_size))
+                };
+                if let ControlFlow::Break(result) = work.search_chunk(read_chunk).await {
+                    return result;
+                }
             }
-            if started_at.elapsed() >= REQUEST_DEADLINE {
-                let reason = "the search took too long; retry, or use a longer prefix";
-                return Err(ServiceError::Overloaded(reason.to_owned()));
-            }
-        }
+        };
+        timeout(REQUEST_DEADLINE, searching).await.map_err(|_elapsed| {
+            let reason = "the search took too long; retry, or use a longer prefix";
+            ServiceError::Overloaded(reason.to_owned())
+        })
     }
 
     /// Returns the grants that are held or have ended since the cursor `after` of an earlier
