@@ -160,7 +160,8 @@ impl Run {
                 break;
             }
         }
-        let kept = |key: &RowKey| matches!(key, RowKey::Meta | RowKey::History(_));
+        let kept =
+            |key: &RowKey| matches!(key, RowKey::Meta | RowKey::History(_) | RowKey::Waits(_));
         let left: Vec<RowKey> = self.machine.rows().map(|(key, _)| key).collect();
         let left: Vec<RowKey> = left.into_iter().filter(|key| !kept(key)).collect();
         assert_eq!(left, [], "rows have leaked");

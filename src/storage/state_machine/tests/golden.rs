@@ -267,9 +267,9 @@ fn state_store_encoding_is_stable() {
     let keys = tags(|(key, _)| codec::encode(key));
     let values = tags(|(_, row)| codec::encode(&row.value));
     assert_eq!((keys, values), ((0..12).collect(), (0..10).collect()));
-    let beyond = codec::decode::<RowKey>(&[30]).expect_err("a key that is not listed");
+    let beyond = codec::decode::<RowKey>(&[31]).expect_err("a key that is not listed");
     assert!(beyond.to_string().contains("expected variant"), "{beyond}");
-    let beyond = codec::decode::<Row>(&[1, 20]).expect_err("a row that is not listed");
+    let beyond = codec::decode::<Row>(&[1, 21]).expect_err("a row that is not listed");
     assert!(beyond.to_string().contains("expected variant"), "{beyond}");
 }
 
