@@ -192,7 +192,7 @@ mod tests {
     use rustls::server::{ClientHello, ResolvesServerCert};
     use rustls::sign::CertifiedKey;
     use rustls::{ClientConfig, ClientConnection, RootCertStore};
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncWriteExt as _, Interest};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -238,6 +238,11 @@ mod tests {
         }
 
         let (socket, _) = listener.accept().await.expect("a client connects");
+        while closes
+            && !socket.ready(Interest::READABLE).await.expect("the socket works").is_read_closed()
+        {
+            yield_now().await;
+        }
         let socket = WriteTimeoutSocket::new(socket, WriteTimeoutMode::default());
         let (result, _) = HandshakeThreads::start().accept(socket, Arc::new(server_config)).await;
         assert!(result.is_err(), "the server has no certificate");
