@@ -150,8 +150,8 @@ struct HedgedRequest<'a, 'c, F> {
     insecure_nodes: Vec<(usize, String)>,
     /// Nodes that rejected the client certificate, with the error message.
     certificate_rejections: Vec<(usize, String)>,
-    /// Whether some node has read the request, and thus accepts the certificate.
-    is_certificate_accepted: bool,
+    /// Nodes that seem to accept the certificate, because the request was sent without a TLS alert.
+    reached_nodes: Vec<usize>,
     /// A status 429 response to return as the final result.
     busy_response: Option<RawResponse>,
     /// `None` if no further attempt starts until a running one fails.
@@ -184,7 +184,7 @@ where
         tried_this_round: Vec::new(),
         insecure_nodes: Vec::new(),
         certificate_rejections: Vec::new(),
-        is_certificate_accepted: false,
+        reached_nodes: Vec::new(),
         busy_response: None,
         next_attempt_at: Some(Instant::now()),
         resend_at: config.resend_interval.map(deadline_after),
@@ -301,7 +301,9 @@ impl<F> HedgedRequest<'_, '_, F> {
         let (node, reason) = self.certificate_rejections.first()?;
 
         // A node that accepts the certificate may fail for a temporary reason, such as an election.
-        if self.is_certificate_accepted || self.untried_node().is_some() {
+        // A reset connection can hide the alert, so a node's later rejection counts instead.
+        let is_accepted = self.reached_nodes.iter().any(|node| self.is_usable(*node));
+        if is_accepted || self.untried_node().is_some() {
             return None;
         }
 
@@ -479,7 +481,7 @@ impl<F> HedgedRequest<'_, '_, F> {
             AttemptError::Foreign { .. } => {}
             AttemptError::Busy(response) => {
                 // The node has responded, so it accepts the client certificate.
-                self.is_certificate_accepted = true;
+                self.record_reached(node);
 
                 // A 429 for the request rate is retried after a pause, if there is time. The node
                 // is healthy, so the retry starts a new round there.
@@ -505,10 +507,18 @@ impl<F> HedgedRequest<'_, '_, F> {
             // A node that got the request without a TLS alert accepts the certificate. Another
             // node's rejection of the certificate then does not end the call.
             AttemptError::NotApplied(_) | AttemptError::Ambiguous(_) => {
-                self.is_certificate_accepted |= send_state.was_sent();
+                if send_state.was_sent() {
+                    self.record_reached(node);
+                }
             }
         }
         self.record_failure(node, reason);
+    }
+
+    fn record_reached(&mut self, node: usize) {
+        if !self.reached_nodes.contains(&node) {
+            self.reached_nodes.push(node);
+        }
     }
 
     /// Records that a node may have a copy of the request whose result is unknown. That makes the
@@ -854,6 +864,20 @@ mod tests {
         let (error, took) = fail("other,leaderless").await;
         assert!(matches!(error, ClientError::Unreachable(_)), "{error:?}");
         assert!(took >= Duration::from_secs(15), "{took:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_rejection_after_reset_connection_fails_fast() {
+        let is_first = std::cell::Cell::new(true);
+        let attempt = async |context: AttemptContext| {
+            context.send_state.record_sent();
+            if is_first.replace(false) {
+                return Err::<(), _>(AttemptError::Ambiguous("connection reset".into()));
+            }
+            Err(AttemptError::CertRejected("it has expired".to_owned()))
+        };
+        let failed = hedge(&nodes(3), hedge_config(), &mut AttemptLog::new(&call()), attempt).await;
+        assert!(failed.as_ref().is_err_and(ClientError::is_certificate_rejected), "{failed:?}");
     }
 
     #[tokio::test(start_paused = true)]
